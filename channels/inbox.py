@@ -54,7 +54,7 @@ CLOCK_PROBE_S = 1.0
 
 
 class Inbox:
-    """Receives packets for one channel. `ask(peer)` sends an empty request as a clock probe."""
+    """Receives packets for one channel. `probe_clock(peer)` sends an empty request as a clock probe."""
 
     def __init__(
         self,
@@ -62,11 +62,11 @@ class Inbox:
         handler: Handler,
         decode: Callable[[Bytes], Packet],
         *,
-        ask: Callable[[str], Awaitable[bytes]],
+        probe_clock: Callable[[str], Awaitable[bytes]],
         outbox: Outbox,
         sending: ChannelSender,
         topics: Topics,
-        asked: PendingRequests,
+        pending: PendingRequests,
         service: RequestServer,
         links: LinkEvents,
         direct_links: DirectLinkPool,
@@ -77,22 +77,22 @@ class Inbox:
         self._decode = decode
         self._name = spec.name
         self._window = spec.in_flight
-        self._send_probe = ask
+        self._send_probe = probe_clock
         self._outbox = outbox
         self._sending = sending
         self._delivery = sending.delivery
         self._chunks = sending.chunks
         self._topics = topics
-        self._pending = asked
-        self._calls = asked.calls
+        self._pending = pending
+        self._calls = pending.calls
         self._service = service
         self._links = links
         self._direct_links = direct_links
         self._alarm = alarm
         self._drops = drops
         self._handlers: dict[type, Callable[[Peer, Any], None]] = {
-            Part: asked.on_part,
-            End: asked.on_end,
+            Part: pending.on_part,
+            End: pending.on_end,
             Cancel: self._on_cancel,
             Credit: lambda peer, credit: self._service.refill(peer.id, credit.id, credit.parts),
             Event: self._on_event,
@@ -273,9 +273,9 @@ class Inbox:
         """
         now = time.monotonic()
         left_late = deadline <= peer.sent_at
-        if left_late or peer.here or now < peer.doubted_at + CLOCK_PROBE_S:
+        if left_late or peer.here or now < peer.clock_probed_at + CLOCK_PROBE_S:
             return
-        peer.doubted_at = now
+        peer.clock_probed_at = now
         response = asyncio.ensure_future(self._send_probe(peer.id))
         response.add_done_callback(lambda done: done.cancelled() or done.exception())
 

@@ -41,10 +41,10 @@ class Peer:
         "alone",
         "arrivals",
         "blocked",
+        "clock_probed_at",
         "delivery",
         "direct_link",
         "dirty",
-        "doubted_at",
         "drifted_at",
         "epoch",
         "failures",
@@ -102,7 +102,7 @@ class Peer:
         self.lag = math.inf
         self.drifted_at = math.inf  # when `lag` was last adjusted for clock drift; inf: never
         self.sent_at = math.inf  # timestamp of its last packet, on its clock
-        self.doubted_at = -math.inf  # time of the last clock probe
+        self.clock_probed_at = -math.inf  # time of the last clock probe
         self.last_event = 0
         self.topics: dict[str, int] = {}  # last received sequence number by topic
         self.prefixes: dict[str, int] = {}  # its subscriptions

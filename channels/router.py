@@ -80,7 +80,7 @@ class Router:
 
         # Each component references only earlier ones, and reaches later ones through callbacks.
         self._alarm = alarm = CoarseTimer()
-        self._asked = pending = PendingRequests(make_error, drops)
+        self._pending = pending = PendingRequests(make_error, drops)
         self.peers = peers = Peers(
             wire,
             timing,
@@ -125,11 +125,11 @@ class Router:
             spec,
             handler,
             codec.decode,
-            ask=lambda peer: self.request(peer, "", b"", timeout_s=CLOCK_PROBE_S),
+            probe_clock=lambda peer: self.request(peer, "", b"", timeout_s=CLOCK_PROBE_S),
             outbox=outbox,
             sending=sending,
             topics=topics,
-            asked=pending,
+            pending=pending,
             service=service,
             links=links,
             direct_links=direct_links,
@@ -220,7 +220,7 @@ class Router:
             stream.finish(error)
             return stream
         stream.peer = to
-        self._asked.streams[stream_id] = stream
+        self._pending.streams[stream_id] = stream
         to.in_flight += 1
         self._send_request(
             to, Request(stream_id, command, body, *self._times(now, timeout_s), True, _plain(context)), now
@@ -328,7 +328,7 @@ class Router:
     def _refused(self, peer: Peer, message: Any, fault: Fault) -> None:
         """Report an unsendable or rejected message to its local or remote caller."""
         if isinstance(message, Request):
-            self._asked.fail(peer, message.id, fault)
+            self._pending.fail(peer, message.id, fault)
         elif isinstance(message, Response):
             self.outbox.push(peer, Response(message.id, False, fault), 0)
         elif isinstance(message, Part):
@@ -339,7 +339,7 @@ class Router:
         elif isinstance(message, Event) and peer.delivery is not None:
             for unacked in peer.delivery.waiting.values():
                 if unacked.message is message and unacked.future is not None and not unacked.future.done():
-                    unacked.future.set_exception(self._asked.error(fault))
+                    unacked.future.set_exception(self._pending.error(fault))
         else:
             self._drops.count(fault.code)
 
@@ -377,7 +377,7 @@ class Router:
         self._sending.post(stream.peer, Credit(stream.id, min(parts, CREDIT)), 0)
 
     def _close_stream(self, stream: Stream) -> None:
-        if self._asked.streams.pop(stream.id, None) is not None and not self._closed:
+        if self._pending.streams.pop(stream.id, None) is not None and not self._closed:
             stream.peer.in_flight -= 1
             self.chunks.abandon(stream.peer, stream.id)
             if stream.peer.path is not None:
@@ -421,7 +421,7 @@ class Router:
         return {
             **total.summary(),
             "dropped": dict(self._drops.by_reason),
-            "in_flight": len(self._asked),
+            "in_flight": len(self._pending),
             "serving": len(self._service.works),
             "queued": sum(peer.queued() for peer in others),
             "short_ways": len(self._direct_links),
@@ -442,10 +442,10 @@ class Router:
         self._sweep.stop()
         self._service.cancel_all()
         fault = Fault("closed", f"the {self.name} channel is closed")
-        self._asked.fail_all(fault)
+        self._pending.fail_all(fault)
         if self._delivery is not None:
             for peer in self.peers:
-                self._delivery.fail(peer, lambda: self._asked.error(fault))
+                self._delivery.fail(peer, lambda: self._pending.error(fault))
         self._direct_links.close()
         for peer in self.peers:
             peer.path = None  # disables the fast path of `request`
@@ -455,7 +455,7 @@ class Router:
 
     def error(self, code: str, message: str, retry_after_s: float = 0.0) -> Exception:
         """Create an exception with the configured `make_error`."""
-        return self._asked.error(Fault(code, message, retry_after_s))
+        return self._pending.error(Fault(code, message, retry_after_s))
 
     def _overloaded(self, peer: Peer, reason: str) -> Exception:
         self._drops.count("refused")

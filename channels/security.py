@@ -25,17 +25,17 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: maps a client's raw public key to its node id, or to None to reject it. Called on the event loop for each
     connection. To expel a peer, return None and call `Channels.drop_peer`.
-    patience_s: how long a handshake waits for an unknown key to become known.
+    key_wait_s: how long a handshake waits for an unknown key to become known.
     belongs: whether a node is still a member. Checked at a connection's first message, as the handshake may be old.
-    knock: called with a peer's id before connecting, to introduce this node to it.
+    send_introduction: called with a peer's id before connecting, to introduce this node to it.
     """
 
     public_key: bytes
     secret_key: bytes
     allowed: Callable[[bytes], str | None]
-    patience_s: float = 0.0
+    key_wait_s: float = 0.0
     belongs: Callable[[str], bool] = lambda _: True
-    knock: Callable[[str], None] = lambda _: None
+    send_introduction: Callable[[str], None] = lambda _: None
 
     def __repr__(self) -> str:
         """Omit the secret key."""
@@ -58,7 +58,7 @@ class ZapHandler:
         self, context: zmq.Context[zmq.Socket[bytes]], loop: asyncio.AbstractEventLoop, security: Security
     ) -> None:
         self._allowed = security.allowed
-        self._timeout_s = security.patience_s
+        self._timeout_s = security.key_wait_s
         self._loop = loop
         self._waiting: list[tuple[bytes, bytes, bytes, float]] = []  # sender, request id, key, until
         self._timer: asyncio.TimerHandle | None = None

@@ -219,7 +219,7 @@ class ZmqWire:
             socket.setsockopt(zmq.CURVE_SERVERKEY, key)
             socket.setsockopt(zmq.CURVE_PUBLICKEY, self._security.public_key)
             socket.setsockopt(zmq.CURVE_SECRETKEY, self._security.secret_key)
-            self._security.knock(peer)
+            self._security.send_introduction(peer)
         try:
             socket.connect(address)
         except zmq.ZMQError as error:

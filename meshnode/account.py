@@ -38,7 +38,7 @@ class Account(msgspec.Struct, array_like=True):
     left_out: int = 0
 
 
-class Keeping:
+class AccountRecorder:
     """Collects the current run's account. Any of the run's threads may add to it."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class Keeping:
         return Account(uses, self._steps, self._left_out) if uses or self._steps else None
 
 
-_recorder: ContextVar[Keeping | None] = ContextVar("meshnode_account", default=None)
+_recorder: ContextVar[AccountRecorder | None] = ContextVar("meshnode_account", default=None)
 
 
 def step(name: str, inputs: Any = None, outputs: Any = None) -> None:
@@ -89,3 +89,7 @@ def _text(value: Any) -> str:
     if len(text) <= MAX_STEP_BYTES:
         return text.decode()
     return text[:MAX_STEP_BYTES].decode("utf-8", "ignore") + "…"
+
+
+# The name in earlier releases.
+Keeping = AccountRecorder

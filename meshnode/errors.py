@@ -28,7 +28,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from channels.text import kind_of, message_of, readable
-from meshnode.recovery import Category, Helps, Severity, category_of
+from meshnode.recovery import Category, RetryCondition, Severity, category_of
 
 if TYPE_CHECKING:
     from channels.errors import Fault
@@ -54,7 +54,7 @@ class MeshError(Exception):
         return self.category.severity
 
     @property
-    def helps(self) -> Helps:
+    def helps(self) -> RetryCondition:
         """The retry advice: "at once", "later", "elsewhere", "a person" or "never"."""
         return self.category.helps
 

@@ -29,7 +29,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 
-class Helps(enum.StrEnum):
+class RetryCondition(enum.StrEnum):
     """The condition under which a retry can succeed."""
 
     NEVER = "never"
@@ -69,7 +69,7 @@ class Category(enum.StrEnum):
     DISK = "disk"
 
     @property
-    def helps(self) -> Helps:
+    def helps(self) -> RetryCondition:
         """The retry advice for this category."""
         return _POLICIES[self][0]
 
@@ -79,23 +79,23 @@ class Category(enum.StrEnum):
         return _POLICIES[self][1]
 
 
-_POLICIES: Mapping[Category, tuple[Helps, Severity]] = {
-    Category.PROGRAM: (Helps.NEVER, Severity.WARNING),
-    Category.REQUEST: (Helps.NEVER, Severity.WARNING),
-    Category.SETTING: (Helps.PERSON, Severity.ERROR),
-    Category.ACCESS: (Helps.ELSEWHERE, Severity.ERROR),
-    Category.ABSENT: (Helps.ELSEWHERE, Severity.ERROR),
-    Category.UNREACHED: (Helps.ELSEWHERE, Severity.WARNING),
-    Category.STOPPING: (Helps.ELSEWHERE, Severity.INFO),
-    Category.BUSY: (Helps.LATER, Severity.INFO),
-    Category.FAILED: (Helps.LATER, Severity.WARNING),
-    Category.LOCKED: (Helps.AT_ONCE, Severity.INFO),
-    Category.UNSURE: (Helps.NEVER, Severity.WARNING),
-    Category.DISK: (Helps.PERSON, Severity.CRITICAL),
+_POLICIES: Mapping[Category, tuple[RetryCondition, Severity]] = {
+    Category.PROGRAM: (RetryCondition.NEVER, Severity.WARNING),
+    Category.REQUEST: (RetryCondition.NEVER, Severity.WARNING),
+    Category.SETTING: (RetryCondition.PERSON, Severity.ERROR),
+    Category.ACCESS: (RetryCondition.ELSEWHERE, Severity.ERROR),
+    Category.ABSENT: (RetryCondition.ELSEWHERE, Severity.ERROR),
+    Category.UNREACHED: (RetryCondition.ELSEWHERE, Severity.WARNING),
+    Category.STOPPING: (RetryCondition.ELSEWHERE, Severity.INFO),
+    Category.BUSY: (RetryCondition.LATER, Severity.INFO),
+    Category.FAILED: (RetryCondition.LATER, Severity.WARNING),
+    Category.LOCKED: (RetryCondition.AT_ONCE, Severity.INFO),
+    Category.UNSURE: (RetryCondition.NEVER, Severity.WARNING),
+    Category.DISK: (RetryCondition.PERSON, Severity.CRITICAL),
 }
 
 
-class Known(NamedTuple):
+class ErrorInfo(NamedTuple):
     """The description of one error type.
 
     code: its code on the wire and in HTTP responses; empty if it is never sent. status: its HTTP status (RFC 9110 §15).
@@ -110,187 +110,189 @@ class Known(NamedTuple):
 
 _C = Category
 #: Keyed by class name. Classes that share a name have the same meaning.
-OURS: Mapping[str, Known] = {
+OURS: Mapping[str, ErrorInfo] = {
     # Errors of the public API.
-    "MeshError": Known(_C.PROGRAM, "An unclassified error.", "Read the message.", "mesh_error", 500),
-    "ConfigError": Known(
+    "MeshError": ErrorInfo(_C.PROGRAM, "An unclassified error.", "Read the message.", "mesh_error", 500),
+    "ConfigError": ErrorInfo(
         _C.SETTING,
         "A setting or an argument is wrong.",
         "Correct the setting named in the message.",
         "config_error",
         400,
     ),
-    "AppError": Known(
+    "AppError": ErrorInfo(
         _C.ABSENT,
         "The app failed to load, or lacks a requested item.",
         "Fix the app, then run `meshnode reload --all`.",
         "app_error",
         409,
     ),
-    "JoinError": Known(
+    "JoinError": ErrorInfo(
         _C.SETTING,
         "No seed accepted this node.",
         "Check the seeds' addresses, the mesh key and the firewall: `meshnode doctor`.",
         "join_error",
         503,
     ),
-    "Unreachable": Known(
+    "Unreachable": ErrorInfo(
         _C.UNREACHED,
         "The peer is unknown here, or its link is down. Nothing was delivered.",
         "Try another node; `meshnode members` lists the live ones.",
         "unreachable",
     ),
-    "Overloaded": Known(
+    "Overloaded": ErrorInfo(
         _C.BUSY,
         "A limit was reached, and the request was rejected.",
         "Try again after `retry_after_s` seconds, or add nodes.",
         "overloaded",
         429,
     ),
-    "BudgetUsedUp": Known(
+    "BudgetUsedUp": ErrorInfo(
         _C.SETTING,
         "The model budget is exhausted.",
         "Raise it with `meshnode models limit`, or wait for a daily or monthly budget to reset.",
         "budget_used_up",
         402,
     ),
-    "MeshTimeout": Known(
+    "MeshTimeout": ErrorInfo(
         _C.FAILED,
         "No response arrived in time. The peer may have handled the request.",
         "Retry if the operation is idempotent, or raise the timeout.",
         "deadline_exceeded",
         504,
     ),
-    "UnknownMethod": Known(
+    "UnknownMethod": ErrorInfo(
         _C.ABSENT,
         "The peer has no handler, program, tool, metric or model of that name.",
         "Check the name with `meshnode programs`, `tools` or `models`.",
         "unknown_command",
         404,
     ),
-    "InvalidInput": Known(
+    "InvalidInput": ErrorInfo(
         _C.REQUEST,
         "A value failed validation.",
         "Change the value; the message names it and the rule.",
         "malformed",
         400,
     ),
-    "TooLarge": Known(
+    "TooLarge": ErrorInfo(
         _C.REQUEST, "A value exceeds a limit, and was not sent.", "Send a smaller value, or split it.", "too_large", 413
     ),
-    "RemoteError": Known(
+    "RemoteError": ErrorInfo(
         _C.PROGRAM,
         "User code on the peer raised an exception. `code` is its type name.",
         "Read the message; the peer's log has the traceback.",
         "remote_error",
     ),
-    "StepFailed": Known(
+    "StepFailed": ErrorInfo(
         _C.PROGRAM,
         "A step of a pipeline raised, and the pipeline ended.",
         "See `__cause__` for the reason, and `result` for the steps that were done.",
         "step_failed",
     ),
-    "WorkerCrashed": Known(
+    "WorkerCrashed": ErrorInfo(
         _C.PROGRAM,
         "User code crashed its worker process too often.",
         "Look for the crash in the node's log: memory, native code, `os._exit`.",
         "worker_crashed",
     ),
-    "NoWorker": Known(
+    "NoWorker": ErrorInfo(
         _C.ABSENT,
         "This node's workers keep crashing.",
         "Fix the app and reload it; `meshnode health` shows the cause.",
     ),
-    "NoLeader": Known(
+    "NoLeader": ErrorInfo(
         _C.BUSY,
         "No leader was elected in time, so nothing was written.",
         "Retry. If it persists, most voters are down: see `meshnode status`.",
         "no_leader",
         503,
     ),
-    "OutcomeUnknown": Known(
+    "OutcomeUnknown": ErrorInfo(
         _C.UNSURE,
         "A write may or may not have happened.",
         "Read the value before you write again.",
         "outcome_unknown",
         504,
     ),
-    "Closed": Known(_C.STOPPING, "The node is stopping or stopped.", "Try another node.", "closed", 503),
-    "Missing": Known(
+    "Closed": ErrorInfo(_C.STOPPING, "The node is stopping or stopped.", "Try another node.", "closed", 503),
+    "Missing": ErrorInfo(
         _C.ABSENT,
         "The installed DSPy lacks a required API.",
         "Install the version that the message names.",
     ),
     # Storage errors.
-    "StorageError": Known(
+    "StorageError": ErrorInfo(
         _C.DISK, "A store can't be read or written.", "The message names the store and the reason.", "storage_error"
     ),
-    "DirectoryUnusable": Known(
+    "DirectoryUnusable": ErrorInfo(
         _C.DISK,
         "The data directory can't be created, read or written.",
         "Check its owner, its permissions and the disk.",
         "directory_unusable",
     ),
-    "DirectoryInUse": Known(
+    "DirectoryInUse": ErrorInfo(
         _C.SETTING,
         "Another process is using this data directory.",
         "Stop that process, or give this node a directory of its own.",
         "directory_in_use",
     ),
-    "ForeignDirectory": Known(
+    "ForeignDirectory": ErrorInfo(
         _C.SETTING,
         "The data directory belongs to another mesh or another node.",
         "Use the correct directory, or a new one.",
         "foreign_directory",
     ),
-    "LogDamaged": Known(
+    "LogDamaged": ErrorInfo(
         _C.DISK,
         "The log is corrupt or truncated.",
         "Restore the file, or accept the loss: `meshnode raft repair`.",
         "log_damaged",
     ),
-    "SnapshotDamaged": Known(
+    "SnapshotDamaged": ErrorInfo(
         _C.DISK,
         "A snapshot is corrupt or truncated.",
         "Restore the file; with other voters alive, an empty directory will do.",
         "snapshot_damaged",
     ),
-    "WriteFailed": Known(
+    "WriteFailed": ErrorInfo(
         _C.DISK, "A write to disk failed.", "Check the disk, then start the node again.", "write_failed"
     ),
-    "StorageFull": Known(
+    "StorageFull": ErrorInfo(
         _C.DISK, "The disk is full, or a quota was reached.", "Free disk space, then restart the node.", "storage_full"
     ),
     # Errors of the channels and consensus packages, when used directly.
-    "ChannelError": Known(_C.PROGRAM, "An unclassified channel error.", "Read the message."),
-    "DeadlineExceeded": Known(
+    "ChannelError": ErrorInfo(_C.PROGRAM, "An unclassified channel error.", "Read the message."),
+    "DeadlineExceeded": ErrorInfo(
         _C.FAILED,
         "No response arrived in time. The peer may have handled the request.",
         "Retry if the operation is idempotent, or raise the timeout.",
     ),
-    "AddressInUse": Known(
+    "AddressInUse": ErrorInfo(
         _C.SETTING, "Another process is using the port.", "Stop that process, or choose another port: `--port 0`."
     ),
-    "Refused": Known(_C.REQUEST, "The peer rejected the request without acting on it.", "The message says why."),
-    "CredentialError": Known(
+    "Refused": ErrorInfo(_C.REQUEST, "The peer rejected the request without acting on it.", "The message says why."),
+    "CredentialError": ErrorInfo(
         _C.REQUEST, "The credential is invalid or insufficient.", "Use a valid API key or node token."
     ),
-    "UnknownCommand": Known(_C.ABSENT, "The peer has no handler of that name.", "Check the name."),
-    "Malformed": Known(_C.REQUEST, "The peer could not decode what was sent.", "Run the same version on both sides."),
-    "ConsensusError": Known(_C.PROGRAM, "Another consensus error occurred.", "Read the message."),
-    "NotLeader": Known(_C.BUSY, "This node is not the leader.", "Retry on `leader`, or wait for an election."),
-    "TransferUnderWay": Known(_C.BUSY, "Leadership is being handed over.", "Try again in a moment."),
-    "Backlogged": Known(_C.BUSY, "Too many proposals are uncommitted.", "Try again later."),
-    "EntryTooLarge": Known(_C.REQUEST, "A command is above the limit.", "Split the write into smaller ones."),
-    "EntryTooDeep": Known(_C.REQUEST, "A command nests too deep.", "Flatten the value."),
-    "ChangeRefused": Known(
+    "UnknownCommand": ErrorInfo(_C.ABSENT, "The peer has no handler of that name.", "Check the name."),
+    "Malformed": ErrorInfo(
+        _C.REQUEST, "The peer could not decode what was sent.", "Run the same version on both sides."
+    ),
+    "ConsensusError": ErrorInfo(_C.PROGRAM, "Another consensus error occurred.", "Read the message."),
+    "NotLeader": ErrorInfo(_C.BUSY, "This node is not the leader.", "Retry on `leader`, or wait for an election."),
+    "TransferUnderWay": ErrorInfo(_C.BUSY, "Leadership is being handed over.", "Try again in a moment."),
+    "Backlogged": ErrorInfo(_C.BUSY, "Too many proposals are uncommitted.", "Try again later."),
+    "EntryTooLarge": ErrorInfo(_C.REQUEST, "A command is above the limit.", "Split the write into smaller ones."),
+    "EntryTooDeep": ErrorInfo(_C.REQUEST, "A command nests too deep.", "Flatten the value."),
+    "ChangeRefused": ErrorInfo(
         _C.SETTING, "A change of voters is not allowed now.", "The message names the unmet condition."
     ),
-    "RefusedByRule": Known(_C.REQUEST, "A value breaks its variable's rule.", "The message names the rule."),
-    "SnapshotRefused": Known(
+    "RefusedByRule": ErrorInfo(_C.REQUEST, "A value breaks its variable's rule.", "The message names the rule."),
+    "SnapshotRefused": ErrorInfo(
         _C.ABSENT, "A snapshot comes from a newer release.", "Upgrade this node: `meshnode members` shows releases."
     ),
-    "ProtocolViolation": Known(
+    "ProtocolViolation": ErrorInfo(
         _C.PROGRAM, "A peer violated the protocol.", "Run the same version of meshnode on all nodes."
     ),
 }
@@ -320,7 +322,7 @@ _THIRD_PARTY: Mapping[str, Category] = {
     for name in names.split()
 }
 
-_BY_CODE: Mapping[str, Known] = {known.code: known for known in OURS.values() if known.code}
+_BY_CODE: Mapping[str, ErrorInfo] = {known.code: known for known in OURS.values() if known.code}
 _BY_NAME: Mapping[str, Category] = {
     **{name: known.category for table in (_BY_CODE, OURS) for name, known in table.items()},
     **_THIRD_PARTY,
@@ -369,3 +371,8 @@ def status_of(code: str) -> int:
     """Return the HTTP status for an error code, or 502 for an unknown code."""
     known = _BY_CODE.get(code)
     return 502 if known is None else known.status
+
+
+# The names in earlier releases.
+Helps = RetryCondition
+Known = ErrorInfo

@@ -42,7 +42,7 @@ from meshnode.evaluation.store.runs import (
     check_run_id,
     resolve_run,
 )
-from meshnode.evaluation.stored_row import KeptRow, account_of, to_stored_row
+from meshnode.evaluation.stored_row import StoredRow, account_of, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimisation.history import KIND, load_trials
 from meshnode.usage import Tally, Use
@@ -169,7 +169,7 @@ class KeptRun:
 
     def rows(
         self, *, failed: bool = False, worst: int | None = None, indexes: Iterable[int] | None = None, trial: int = 0
-    ) -> Iterator[KeptRow]:
+    ) -> Iterator[StoredRow]:
         """Yield rows lazily, in index order.
 
         failed: only failed rows. worst: only this many rows, lowest score first. indexes: only these rows.

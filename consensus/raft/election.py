@@ -16,9 +16,9 @@ from consensus.raft.roles import (
     is_disk_stalled,
     is_sticky,
     is_voter,
+    leader_timeout_ticks,
     may_campaign,
     note_lateness,
-    patience,
     reset_countdown,
 )
 from consensus.raft.state import Leadership, State
@@ -52,12 +52,12 @@ def tick(state: State, elapsed: int) -> None:
 
 
 def _is_time_to_retry(state: State) -> bool:
-    return (state.now - state.stood_at) % state.settings.retry_ticks == 0
+    return (state.now - state.pre_vote_at) % state.settings.retry_ticks == 0
 
 
 def _is_early(state: State) -> bool:
     """Whether this node is campaigning early because its link to the leader broke; others may notice later."""
-    return state.is_leader_link_lost and state.now - state.heard_at < state.settings.election_timeout_ticks
+    return state.is_leader_link_lost and state.now - state.last_contact_at < state.settings.election_timeout_ticks
 
 
 def lost(state: State, node: str) -> None:
@@ -68,7 +68,7 @@ def lost(state: State, node: str) -> None:
     if state.role is not Role.FOLLOWER or state.leader != node:
         return
     state.is_leader_link_lost = True
-    due = state.heard_at + patience(state) + 1 + _stagger_ticks(state, node)
+    due = state.last_contact_at + leader_timeout_ticks(state) + 1 + _stagger_ticks(state, node)
     state.countdown = min(state.countdown, max(1, due - state.now))
 
 
@@ -125,18 +125,20 @@ def _has_lost_quorum(state: State, leadership: Leadership) -> bool:
     A leader that was stalled itself first waits for a new heartbeat round, unless the stall was long.
     """
     settings = state.settings
-    heard_at = replication.reached(state, state.now, _contact_at)
-    silent, timeout = state.now - heard_at, failure_timeout_ticks(state)
+    last_contact_at = replication.reached(state, state.now, _contact_at)
+    silent, timeout = state.now - last_contact_at, failure_timeout_ticks(state)
     if silent <= timeout:
         return False
-    probed_at = next((began_at for began_at in leadership.rounds_begun.values() if began_at > heard_at), state.now)
+    probed_at = next(
+        (began_at for began_at in leadership.rounds_begun.values() if began_at > last_contact_at), state.now
+    )
     return state.now - probed_at > timeout - settings.heartbeat_ticks or silent > 4 * timeout
 
 
 def start_pre_vote(state: State) -> None:
     """Start a pre-vote, to check that an election can be won before incrementing the term."""
     clear_role_state(state)
-    state.role, state.stood_at = Role.PRE_CANDIDATE, state.now
+    state.role, state.pre_vote_at = Role.PRE_CANDIDATE, state.now
     state.votes.add((state.id, state.life))
     _request_pre_votes(state)
     _count(state)
@@ -175,7 +177,7 @@ def goes_first(state: State, source: str, message: PreVote) -> bool:
 
     This tie-break prevents split votes. It applies only briefly, because this node may be unable to win.
     """
-    is_rival = state.role is Role.PRE_CANDIDATE and state.now - state.stood_at < RIVAL_TICKS
+    is_rival = state.role is Role.PRE_CANDIDATE and state.now - state.pre_vote_at < RIVAL_TICKS
     log = state.log
     return is_rival and (log.last_term, log.last_index, state.id) > (message.last_term, message.last_index, source)
 

@@ -29,11 +29,11 @@ def follow(state: State, source: str) -> None:
         raise ProtocolViolation(source, f"claims to lead term {state.term}, in which {state.leader} was elected")
     if state.leader is None or state.role is not Role.FOLLOWER:
         become_follower(state, state.term, source)
-    elif state.heard_at == state.now and not state.is_leader_link_lost:
+    elif state.last_contact_at == state.now and not state.is_leader_link_lost:
         return  # already updated in this tick; common under load
     else:
-        note_slowness(state, state.now - state.heard_at)
-    state.heard_at = state.now
+        note_slowness(state, state.now - state.last_contact_at)
+    state.last_contact_at = state.now
     state.is_leader_link_lost = False
     state.countdown = max(state.timeout, failure_timeout_ticks(state))
 
@@ -45,9 +45,9 @@ def receive_append(state: State, source: str, message: Append) -> None:
         send(state, source, AppendReject(state.term, message.prev_index, 0, 0, 0, state.life))
         return
     follow(state, source)
-    is_new_round = message.round > state.heard_round
+    is_new_round = message.round > state.acked_round
     if is_new_round:
-        state.heard_round = message.round
+        state.acked_round = message.round
     prev, entries = message.prev_index, message.entries
     if prev < state.commit_index:
         # Committed entries always match, even if compacted, so skip them.
@@ -73,7 +73,7 @@ def receive_append(state: State, source: str, message: Append) -> None:
 def acknowledge(state: State) -> None:
     """Report the durable match index to the leader."""
     if state.leader is not None and state.role is Role.FOLLOWER:
-        send(state, state.leader, AppendReply(state.term, durable_match(state), state.heard_round, state.life))
+        send(state, state.leader, AppendReply(state.term, durable_match(state), state.acked_round, state.life))
 
 
 def durable_match(state: State) -> int:
@@ -90,7 +90,7 @@ def receive_forgotten(state: State, source: str, message: Forgotten) -> None:
 def _reject(state: State, source: str, message: Append) -> None:
     hint = state.log.last_index_within_term(message.prev_index, message.prev_term)
     term = state.log.term_at(hint) or 0
-    send(state, source, AppendReject(state.term, message.prev_index, hint, term, state.heard_round, state.life))
+    send(state, source, AppendReject(state.term, message.prev_index, hint, term, state.acked_round, state.life))
 
 
 def _without_known(state: State, prev: int, entries: list[Entry]) -> list[Entry]:

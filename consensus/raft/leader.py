@@ -97,7 +97,7 @@ def maybe_commit(state: State) -> None:
     if state.settings.reserve_ticks:
         deferred_followers.review(state)
     if state.waiting_reads or leadership.waiting_followers:
-        reads.ask(state)
+        reads.request_confirmation(state)
     if index == state.log.last_index and leadership.announced_at < state.now:
         # No pending entry can carry the commit index, so announce it, at most once per tick. Later commits wait for the
         # next Append, `Raft.announce` or tick.
@@ -140,7 +140,7 @@ def _continue(state: State, node: str, peer: Progress) -> None:
         send_entries(state, node, peer)
     if peer.commit_sent < leadership.announced_index and peer.next_index > state.log.last_index:
         send_commit_index(state, node, peer)  # it was lagging when the commit was announced
-    if leadership.asked_reads is not None:
+    if leadership.pending_reads is not None:
         reads.confirm(state)
     if leadership.handover is not None:
         transfer.maybe_hand_over(state)

@@ -69,7 +69,7 @@ class SnapshotTransfer:
     """A snapshot transfer to a follower, acknowledged up to `offset`."""
 
     snapshot: Snapshot
-    asked_at: int
+    requested_at: int
     offset: int = 0
 
 
@@ -90,12 +90,12 @@ class Progress:
     commit_sent: int = 0  # the last commit index sent to it
     stream: SnapshotTransfer | None = None  # in SNAPSHOT
 
-    def advance(self, match_index: int, heard_round: int) -> bool:
+    def advance(self, match_index: int, acked_round: int) -> bool:
         """Record an acknowledgement, possibly late or duplicated. Returns whether match_index advanced."""
         self.window.acknowledge(match_index)
         if match_index <= self.match_index:
             return False
-        self.match_index, self.matched_round = match_index, heard_round
+        self.match_index, self.matched_round = match_index, acked_round
         self.next_index = max(self.next_index, match_index + 1)
         return True
 

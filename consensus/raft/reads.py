@@ -31,18 +31,18 @@ def read(state: State, ids: list[Any]) -> None:
         raise NotLeader(state.leader)  # a non-member would never apply the read index
     state.waiting_reads.extend(ids)
     if state.leadership is not None:
-        ask(state)
+        request_confirmation(state)
     else:
         _forward_to_leader(state)
 
 
-def ask(state: State) -> None:
+def request_confirmation(state: State) -> None:
     """Start a heartbeat round for the queued reads, unless one is in progress."""
     leadership = replication.require_leadership(state)
-    if leadership.asked_reads is not None or not knows_commit(state):
+    if leadership.pending_reads is not None or not knows_commit(state):
         return
     if state.waiting_reads or leadership.waiting_followers:
-        leadership.asked_reads = ReadRound(
+        leadership.pending_reads = ReadRound(
             leadership.round + 1, state.commit_index, state.waiting_reads, leadership.waiting_followers
         )
         state.waiting_reads, leadership.waiting_followers = [], {}
@@ -53,12 +53,12 @@ def ask(state: State) -> None:
 def confirm(state: State) -> None:
     """Complete the reads whose round a majority has acknowledged."""
     leadership = replication.require_leadership(state)
-    pending = leadership.asked_reads
+    pending = leadership.pending_reads
     if pending is None:
         return
     if replication.reached(state, leadership.round, _round) < pending.round:
         return
-    leadership.asked_reads = None
+    leadership.pending_reads = None
     if pending.reads:
         state.out.append(ReadReady(pending.reads, pending.index))
     for follower, number in pending.followers.items():
@@ -66,14 +66,14 @@ def confirm(state: State) -> None:
             # it must apply up to the read index
             replication.send_entries(state, follower, leadership.progress[follower])
         send(state, follower, ReadIndexReply(state.term, number, pending.index))
-    ask(state)
+    request_confirmation(state)
 
 
 def receive_read_index(state: State, source: str, message: ReadIndex) -> None:
     """Queue a follower's ReadIndex request."""
     if state.leadership is not None:
         state.leadership.waiting_followers[source] = message.id
-        ask(state)
+        request_confirmation(state)
 
 
 def receive_read_index_reply(state: State, source: str, message: ReadIndexReply) -> None:

@@ -70,7 +70,7 @@ def become_follower(state: State, term: int, leader: str | None) -> None:
 
 def clear_role_state(state: State) -> None:
     """Clear all role-specific state and fail pending reads."""
-    pending = state.leadership.asked_reads if state.leadership else None
+    pending = state.leadership.pending_reads if state.leadership else None
     failed = (pending.reads if pending else []) + state.forwarded_reads + state.waiting_reads
     if failed:
         state.out.append(ReadFailed(failed))
@@ -80,7 +80,7 @@ def clear_role_state(state: State) -> None:
     state.votes.clear()
     state.refusals.clear()
     state.matched_index = state.commit_index
-    state.heard_round = 0
+    state.acked_round = 0
     state.incoming = None
 
 
@@ -89,10 +89,10 @@ def is_sticky(state: State) -> bool:
 
     Always true on the leader, which steps down through check-quorum instead.
     """
-    return state.role is Role.LEADER or state.now - state.heard_at < patience(state)
+    return state.role is Role.LEADER or state.now - state.last_contact_at < leader_timeout_ticks(state)
 
 
-def patience(state: State) -> int:
+def leader_timeout_ticks(state: State) -> int:
     """Return how many ticks after leader contact this node keeps rejecting candidates."""
     settings = state.settings
     minimum = settings.election_timeout_ticks

@@ -42,7 +42,7 @@ def begin(state: State, node: str, peer: Progress) -> None:
 def retry(state: State, node: str, peer: Progress) -> None:
     """Resend the current chunk if its acknowledgement has timed out."""
     stream = peer.stream
-    if stream is not None and state.now - stream.asked_at >= state.settings.election_timeout_ticks:
+    if stream is not None and state.now - stream.requested_at >= state.settings.election_timeout_ticks:
         _load(state, node, stream)
 
 
@@ -114,5 +114,5 @@ def _adopt(state: State, snapshot: Snapshot) -> None:
 
 
 def _load(state: State, node: str, stream: SnapshotTransfer) -> None:
-    stream.asked_at = state.now
+    stream.requested_at = state.now
     state.out.append(LoadChunk(node, stream.snapshot, stream.offset, state.settings.chunk_bytes))

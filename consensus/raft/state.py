@@ -85,7 +85,7 @@ class Write(msgspec.Struct):
 
     number: int
     last_index: int
-    asked_at: int
+    requested_at: int
 
 
 @dataclass(slots=True)
@@ -112,7 +112,7 @@ class Durability:
 
     def stalled_ticks(self, now: int) -> int:
         """Return the age of the oldest pending write, in ticks."""
-        return now - self.writes[0].asked_at if self.writes else 0
+        return now - self.writes[0].requested_at if self.writes else 0
 
 
 @dataclass(slots=True)
@@ -127,7 +127,7 @@ class Leadership:
     round: int = 0  # stamped on every Append; a majority's echo proves that this leader led when it began
     rounds_begun: dict[int, int] = field(default_factory=dict)  # round: tick
     waiting_followers: dict[str, int] = field(default_factory=dict)  # one ReadIndex id per follower
-    asked_reads: ReadRound | None = None
+    pending_reads: ReadRound | None = None
     handover: Handover | None = None
     prompt: tuple[str, ...] = ()  # voters that, with this node, make a majority
     reserve: frozenset[str] = frozenset()  # see `deferred_followers`
@@ -157,7 +157,7 @@ class State:
     role: Role = Role.FOLLOWER
     leader: str | None = None
     now: int = 0  # real ticks since startup; used for leases and vote rejection
-    heard_at: int = 0  # last leader contact; starts at 0 because it may have been just before a restart
+    last_contact_at: int = 0  # last leader contact; starts at 0 because it may have been just before a restart
     is_leader_link_lost: bool = False  # the link to the leader broke after its last message
     timeout: int = 1  # randomized for each leader and election
     countdown: int = 1  # ticks until campaigning; a stall counts as at most `rest`
@@ -165,13 +165,13 @@ class State:
     lateness: float = 0.0  # average delay of the driver's ticks
     slow_by: int = 0  # worst recent heartbeat delay in ticks; see `roles.slowness`
     slow_at: int = 0  # when `slow_by` was recorded
-    stood_at: int = 0  # when the last pre-vote started
+    pre_vote_at: int = 0  # when the last pre-vote started
     votes: set[Voter] = field(default_factory=set)  # for me, in this term (pre-votes: for the next)
     refusals: set[Voter] = field(default_factory=set)
     leadership: Leadership | None = None  # not None exactly if role is LEADER
     # As a follower of this term's leader:
     matched_index: int = 0  # up to here this log agrees with the leader's, durable or not; >= commit_index
-    heard_round: int = 0
+    acked_round: int = 0
     incoming: IncomingSnapshot | None = None
     restoring: Snapshot | None = None  # adopted, not durable yet: nothing is applied meanwhile
     forwarded_reads: list[Any] = field(default_factory=list)  # sent to the leader as request `read_number`

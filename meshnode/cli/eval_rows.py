@@ -25,7 +25,7 @@ from meshnode.core.host.atomic_files import is_stream
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.scheduler.messages import TaskError
-from meshnode.evaluation.stored_row import KeptRow
+from meshnode.evaluation.stored_row import StoredRow
 from meshnode.evaluation.table_export import CsvLines, plain
 
 WORST = 3
@@ -57,7 +57,7 @@ class EvalRowWriter:
         self._lines = CsvLines()
         self.count = 0
         self.predicted: list[str] = []  # the program's output field names
-        self._worst: list[tuple[float, int, int, KeptRow]] = []
+        self._worst: list[tuple[float, int, int, StoredRow]] = []
 
     def __enter__(self) -> EvalRowWriter:
         """Open the outputs, which stay unchanged until `commit`. Raises MeshError."""
@@ -111,7 +111,7 @@ class EvalRowWriter:
             entry = (-row["score"], int(row["error"] is not None), -row["index"], parse_row(row, example))
             (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, entry)
 
-    def worst(self) -> list[KeptRow]:
+    def worst(self) -> list[StoredRow]:
         """Return the lowest-scoring rows, failures first, excluding correct rows."""
         return [row for *_, row in sorted(self._worst, key=lambda one: one[:3], reverse=True)]
 
@@ -133,11 +133,11 @@ class EvalRowWriter:
             file.write(to_json({"example": None if example is None else plain(example), **row}).decode() + "\n")
 
 
-def parse_row(row: Mapping[str, Any], example: Any) -> KeptRow:
+def parse_row(row: Mapping[str, Any], example: Any) -> StoredRow:
     """Combine a streamed row with its example."""
     details = row["error"]
     error = None if details is None else TaskError(details["type"], details["message"], details["traceback"])
-    return KeptRow(index=row["index"], score=row["score"], example=example, prediction=row["prediction"], error=error)
+    return StoredRow(index=row["index"], score=row["score"], example=example, prediction=row["prediction"], error=error)
 
 
 def _case(row: dict[str, Any]) -> str:

@@ -13,9 +13,9 @@ from typing import Literal
 
 from meshnode.cluster.membership.messages import (
     Alive,
-    JoinAnswer,
-    JoinRefusal,
+    JoinRejection,
     JoinRequest,
+    JoinResponse,
     decode_datagram,
     decode_update,
 )
@@ -111,9 +111,9 @@ def _receive(
                 message = decode_datagram(envelope.open(datagram, None)[0])
             except (Dropped, *UNDECODABLE):
                 continue
-            if isinstance(message, JoinRefusal):
+            if isinstance(message, JoinRejection):
                 return f"refused: {message.reason}"
-            if isinstance(message, JoinAnswer):
+            if isinstance(message, JoinResponse):
                 return _read(
                     message, transport, (sent + time.time()) / 2, sealed=not isinstance(envelope, PlainEnvelope)
                 )
@@ -133,7 +133,7 @@ def _framed(read: Callable[[int], bytes]) -> bytes:
 
 
 def _read(
-    response: JoinAnswer, transport: Literal["udp", "tcp"], probed_at: float, *, sealed: bool
+    response: JoinResponse, transport: Literal["udp", "tcp"], probed_at: float, *, sealed: bool
 ) -> ProbeResponse | str:
     update = decode_update(response.alive)
     if not isinstance(update, Alive):

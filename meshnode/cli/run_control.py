@@ -134,7 +134,7 @@ def _follow(run: dict[str, Any], node: str | None, take: Callable[[dict[str, Any
     """Pass each row to `take` once and return the result, reconnecting if the node goes away."""
     from meshnode.cli.eval_run import progress_bar
 
-    heard_at, last_index = time.monotonic(), -1
+    last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None
     with progress_bar(run["program"]) as show:
         while failure is None:
@@ -143,13 +143,13 @@ def _follow(run: dict[str, Any], node: str | None, take: Callable[[dict[str, Any
                 try:
                     line = next(lines)
                 except (MeshError, StopIteration, json.JSONDecodeError) as error:
-                    if time.monotonic() - heard_at > RECONNECT_S:
+                    if time.monotonic() - last_contact_at > RECONNECT_S:
                         raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
                     if is_connected:
                         print_status("lost the connection to the node; reconnecting")
                     time.sleep(RETRY_S)
                     break
-                heard_at, is_connected, failure = time.monotonic(), True, line.get("error")
+                last_contact_at, is_connected, failure = time.monotonic(), True, line.get("error")
                 if "result" in line:
                     return dict(line["result"])
                 if now := line.get("status"):

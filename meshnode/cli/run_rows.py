@@ -11,14 +11,14 @@ from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
     from meshnode.evaluation.comparison import Comparison
-    from meshnode.evaluation.stored_row import KeptRow
+    from meshnode.evaluation.stored_row import StoredRow
     from meshnode.runs import KeptRun
 
 RETRY_HINT = "run them again with --resume RUN --retry-failed"
 
 
 def print_rows(
-    rows: Iterable[KeptRow],
+    rows: Iterable[StoredRow],
     *,
     as_json: bool,
     predicted: Collection[str] = (),
@@ -50,7 +50,7 @@ def print_rows(
     print_table(columns, table)
 
 
-def _row_json(row: KeptRow) -> dict[str, Any]:
+def _row_json(row: StoredRow) -> dict[str, Any]:
     fields = plain(row)
     return {**fields, "error": fields["error"] and fields["error"][:3]}  # released as [type, message, traceback]
 
@@ -120,7 +120,7 @@ def verdict(found: Comparison) -> str:
     return "better" if found.difference > 0 else "worse"
 
 
-def output_cell(row: KeptRow) -> str:
+def output_cell(row: StoredRow) -> str:
     """Return a row's output or error as a table cell."""
     return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
 

@@ -18,7 +18,7 @@ from meshnode.cli.output_files import OutputFile, publish
 from meshnode.core.host.atomic_files import is_stream
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import ConfigError
-from meshnode.evaluation.stored_row import KeptRow
+from meshnode.evaluation.stored_row import StoredRow
 from meshnode.evaluation.table_export import FORMULA, error_line, plain
 
 BATCH_ROWS = 5_000
@@ -50,7 +50,7 @@ class TableOutput:
             self._spool = self._stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         self.count = 0
 
-    def add(self, row: KeptRow) -> None:
+    def add(self, row: StoredRow) -> None:
         """Append a row."""
         outcome: dict[str, Any] = {"score": row.score} if self._scored else {}
         if row.error is not None:

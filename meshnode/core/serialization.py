@@ -87,7 +87,7 @@ def _pack_plain(value: Any) -> bytes | None:
     return data
 
 
-class _NotCarried(Exception):
+class _NotSerializable(Exception):
     def __init__(self, value: object, why: str = "") -> None:
         super().__init__(why)
         self.value = value
@@ -118,7 +118,7 @@ def pack(value: Any, *, name: str = "value") -> bytes:
         return plain
     try:
         data = _pack(value, 0)
-    except _NotCarried as error:
+    except _NotSerializable as error:
         path = _find(value, error.value, name)
         culprit = type(error.value).__name__
         raise InvalidInput(
@@ -257,7 +257,7 @@ def _plain(value: Any, level: int) -> Any:
 def _from_object(value: Any, level: int) -> Any:
     taken = user_types.take(value)
     if taken is None:
-        raise _NotCarried(value)
+        raise _NotSerializable(value)
     return msgpack.ExtType(_OBJECT, _pack(list(taken), level + 1))
 
 
@@ -278,7 +278,7 @@ def _from_int(value: int) -> tuple[int, bytes]:
 
 def _from_array(value: Any) -> tuple[int, bytes]:
     if value.dtype.kind not in _ARRAY_KINDS:
-        raise _NotCarried(
+        raise _NotSerializable(
             value, f"an array of {value.dtype} cannot be serialized; send numbers, or a list (`.tolist()`)"
         )
     parts = [value.dtype.str, list(value.shape), value.tobytes()]

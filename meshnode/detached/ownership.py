@@ -160,12 +160,12 @@ class RunOwnership:
         if not record.has_copy_in((await self._store.identify()).id):
             return
         clock = asyncio.get_running_loop().time
-        heard_at = clock()
+        last_contact_at = clock()
         while record.owner != self._mesh.me.node_id and self._state_of(record.owner) not in ("dead", "left"):
             with suppress(MeshError):
                 if await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) is not None:
-                    heard_at = clock()
-            if clock() - heard_at > TAKEOVER_S:
+                    last_contact_at = clock()
+            if clock() - last_contact_at > TAKEOVER_S:
                 break
             await asyncio.sleep(TICK_S)
             now = self._mesh.state.machine.runs.get(record.run_id)

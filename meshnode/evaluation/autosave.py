@@ -16,7 +16,7 @@ from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store.buffered_writer import Autosave
 from meshnode.evaluation.store.pruning import AUTOSAVED
-from meshnode.evaluation.stored_row import Details
+from meshnode.evaluation.stored_row import RowMetadata
 
 EVERY_S = 0.5  # between two writes to the store
 MAX_PENDING_ROWS = 5_000  # unwritten rows before backpressure applies
@@ -51,7 +51,7 @@ class AutosaveJournal:
         for row in list[tuple[Row, bytes]]():
             yield row
 
-    def add(self, row: Row, digest: bytes, written: Written, details: Details = Details()) -> None:  # noqa: B008 - frozen
+    def add(self, row: Row, digest: bytes, written: Written, details: RowMetadata = RowMetadata()) -> None:  # noqa: B008 - frozen
         """Queue a row and acknowledge it immediately, unless the backlog is full."""
         self._waiting += 1
         waits = self._waiting > MAX_PENDING_ROWS

@@ -62,7 +62,7 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
 
 async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
     """Return a run's spending as reported by the nodes that serve models, or None if there is none or it is unknown."""
-    request = spend_records.Spent("run", only=run_id)
+    request = spend_records.GetSpend("run", only=run_id)
     here = mesh.request(mesh.me.node_id, GetOffers(), timeout_s=POLL_S)
     (offered,) = await asyncio.gather(here, return_exceptions=True)
     if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation

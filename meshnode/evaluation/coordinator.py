@@ -43,7 +43,7 @@ from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_t
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import Runs
-from meshnode.evaluation.stored_row import Details
+from meshnode.evaluation.stored_row import RowMetadata
 from meshnode.mesh import Mesh
 
 log = structlog.get_logger("meshnode.evaluation")
@@ -168,8 +168,8 @@ class Evaluation:
         self._keeps_details = bool(getattr(run, "keeps_details", False))
         self._loop = asyncio.get_running_loop()
         self._me = mesh.me.node_id
-        patience_ticks = int(starvation_timeout_s(settings.distributed) / settings.limits.tick_s)
-        limits = replace(settings.limits, patience_ticks=patience_ticks)
+        starvation_ticks = int(starvation_timeout_s(settings.distributed) / settings.limits.tick_s)
+        limits = replace(settings.limits, starvation_ticks=starvation_ticks)
         self._plan = Plan(limits, random.Random(settings.seed))
         self._executor = PlanExecutor(
             mesh,
@@ -195,7 +195,7 @@ class Evaluation:
         self._tally = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
         self._total = settings.total if settings.total is not None else size_of(examples)
         self._pending: dict[int, _PendingExample] = {}
-        self._asking = TaskContext()
+        self._task_context = TaskContext()
         self._room = asyncio.Event()
         self._warned: set[str] = set()  # nodes already reported as failing where others succeed
         self._waiting: str | None = None
@@ -209,7 +209,7 @@ class Evaluation:
         """Run the evaluation; see `evaluate`."""
         helpers: list[asyncio.Task[None]] = []
         try:
-            await self._asking.ready()
+            await self._task_context.ready()
             self._fleet.open()
             waits = report_wait_reasons(self._mesh, lambda: self._tally.done, self._crowded, self._wait_for)
             for helper in (self._read(), self._tick_loop(), self._fleet.follow(), waits, self._poll_spend()):
@@ -348,7 +348,7 @@ class Evaluation:
             attempt=send.attempt,
             run_id=settings.run_id,
             accounted=self._keeps_details,
-            **self._asking.task_fields(),
+            **self._task_context.task_fields(),
         )
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
@@ -441,7 +441,7 @@ class Evaluation:
         elif self._keeps_details:
             reply = pending.reply
             seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
-            details = Details(example=pending.packed, seconds=seconds, at=time.time(), account=account)
+            details = RowMetadata(example=pending.packed, seconds=seconds, at=time.time(), account=account)
             self._journal.add(row, _digest(pending.packed), written, details)  # type: ignore[call-arg]  # see above
         else:
             self._journal.add(row, _digest(pending.packed), written)

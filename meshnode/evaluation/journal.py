@@ -23,7 +23,7 @@ from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
 from meshnode.evaluation.store.runs import Finished, Run, Runs, RunWriter, resolve_run, storable
-from meshnode.evaluation.stored_row import Details, to_finished, to_row
+from meshnode.evaluation.stored_row import RowMetadata, to_finished, to_row
 
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ class Journal(Protocol):
     def add(self, row: Row, digest: bytes, written: Callable[[Exception | None], None]) -> None:
         """Store a row. `written` is called on the loop once it is durable, or with the error.
 
-        If the journal's `keeps_details` is true, a `Details` is passed as a fourth argument.
+        If the journal's `keeps_details` is true, a `RowMetadata` is passed as a fourth argument.
         """
         ...
 
@@ -114,7 +114,7 @@ class RunJournal:
         row: Row,
         digest: bytes,
         written: Callable[[Exception | None], None],
-        details: Details = Details(),  # noqa: B008 - frozen
+        details: RowMetadata = RowMetadata(),  # noqa: B008 - frozen
     ) -> None:
         """Store a row. `written` is called on the loop once it is durable."""
         self._before = None

@@ -23,7 +23,7 @@ from meshnode.evaluation.store.runs import Finished
 ANSWER = "answer"  # the field that built-in metrics compare
 
 
-class Details(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
+class RowMetadata(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     """A row's metadata.
 
     example: the packed example. seconds: time in the program and metric. at: Unix time of completion. account: its
@@ -40,10 +40,10 @@ class _Outcome(msgspec.Struct, array_like=True, frozen=True):
     prediction: bytes
     node: str
     error: TaskError | None = None
-    details: Details = Details()
+    details: RowMetadata = RowMetadata()
 
 
-class KeptRow(msgspec.Struct, frozen=True, kw_only=True):
+class StoredRow(msgspec.Struct, frozen=True, kw_only=True):
     """A fully decoded stored row. `example` is None if it was not stored, as in the first release."""
 
     index: int
@@ -61,7 +61,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Outcome).decode
 
 
-def to_finished(row: Row, digest: bytes, first: int, details: Details) -> Finished:
+def to_finished(row: Row, digest: bytes, first: int, details: RowMetadata) -> Finished:
     """Encode a row for the store. `first` is this evaluation's index offset within the run."""
     outcome = _Outcome(pack(row.prediction), row.node, row.error, details)
     return Finished(first + row.index, digest, row.score, row.error is not None, _encode(outcome))
@@ -74,14 +74,14 @@ def to_row(finished: Finished, first: int) -> Row:
     return Row(finished.index - first, finished.score, prediction, outcome.error, outcome.node, seconds)
 
 
-def to_stored_row(finished: Finished, first: int = 0) -> KeptRow:
+def to_stored_row(finished: Finished, first: int = 0) -> StoredRow:
     """Decode a whole row. Unreadable values become placeholders, so that other rows can still be shown."""
     try:
         outcome = _decode(finished.outcome)
     except UNDECODABLE:
         return _forward_row(finished, first)
     details = outcome.details
-    return KeptRow(
+    return StoredRow(
         index=finished.index - first,
         score=finished.score,
         example=_read(details.example),
@@ -102,14 +102,14 @@ def account_of(finished: Finished) -> Account | None:
         return _forward_row(finished, 0).account
 
 
-def _forward_row(finished: Finished, first: int) -> KeptRow:
+def _forward_row(finished: Finished, first: int) -> StoredRow:
     """A row in the other stored format, that of named DSPy runs; a placeholder if it is in neither."""
     index, score = finished.index - first, finished.score
     try:
         inputs, prediction, account = read_forward(finished.outcome)
     except (MeshError, AttributeError, LookupError, TypeError, ValueError):
-        return KeptRow(index=index, score=score, prediction="<can't be read: unknown row format>")
-    return KeptRow(index=index, score=score, example=inputs, prediction=prediction, account=account)
+        return StoredRow(index=index, score=score, prediction="<can't be read: unknown row format>")
+    return StoredRow(index=index, score=score, example=inputs, prediction=prediction, account=account)
 
 
 def _read(packed: bytes) -> Any:

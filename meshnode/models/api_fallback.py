@@ -36,8 +36,12 @@ class _Converters(NamedTuple):
 
 
 _CONVERTERS: dict[Form, _Converters] = {
-    "messages": _Converters(anthropic_to_chat.to_chat, anthropic_to_chat.from_chat, anthropic_to_chat.MessagesOfChat),
-    "responses": _Converters(responses_to_chat.to_chat, responses_output.from_chat, responses_output.ResponsesOfChat),
+    "messages": _Converters(
+        anthropic_to_chat.to_chat, anthropic_to_chat.from_chat, anthropic_to_chat.ChatToMessagesStream
+    ),
+    "responses": _Converters(
+        responses_to_chat.to_chat, responses_output.from_chat, responses_output.ChatToResponsesStream
+    ),
 }
 
 

@@ -13,7 +13,7 @@ from meshnode.errors import Closed, InvalidInput, Unreachable
 from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call
 
 
-class _RequestReach:
+class _DeliveryState:
     """Per-request state. `a_model` is None until the HTTP layer handles the request."""
 
     __slots__ = ("a_model",)
@@ -22,7 +22,7 @@ class _RequestReach:
         self.a_model: bool | None = None
 
 
-_reached: ContextVar[_RequestReach | None] = ContextVar("reached", default=None)
+_reached: ContextVar[_DeliveryState | None] = ContextVar("reached", default=None)
 
 
 def mark_reached(a_model: bool) -> None:
@@ -44,7 +44,7 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
 
     def around(backend: Backend) -> Backend:
         async def ask(call: Call) -> Answer:
-            reached = _RequestReach()
+            reached = _DeliveryState()
             token = _reached.set(reached)
             try:
                 return await backend(call)

@@ -33,7 +33,7 @@ class BlockingModels:
         self._submit = submit
 
     def chat(self, model: str, messages: Messages, **fields: Any) -> Any:
-        """Send a chat request and return a `Said` (awaitable in async code). See `meshnode.models.python_api.chat`."""
+        """Send a chat request and return a `ChatResponse` (awaitable in async code). See `python_api.chat`."""
         return self._run(python_api.chat(self._ask, model, messages, **fields))
 
     def embed(self, model: str, texts: str | Sequence[str], **fields: Any) -> Any:

@@ -45,7 +45,7 @@ class ModelDispatcher:
         self._routes = ModelLoadBalancer(own, others)
         self._hedges: dict[str, Hedges] = {}
         self._ask = with_sharing(self._dispatch, cache, self._upstream_of)
-        self.patience = ModelRetryPolicy()
+        self.retry_policy = ModelRetryPolicy()
         self.waits = RetryWaiters()
 
     def ask(self, call: Call) -> Awaitable[Answer]:
@@ -111,7 +111,7 @@ class ModelDispatcher:
             return self.waits.pause(call.model, tried[-1].refusal, pause_s)
 
         tried: deque[_NamedEndpoint] = deque(maxlen=1)
-        answer, _ = await request_with_retry(call, choose, self.patience, pause)
+        answer, _ = await request_with_retry(call, choose, self.retry_policy, pause)
         return answer
 
     def _send_hedge(self, call: Call, used: list[RoutableEndpoint]) -> Awaitable[Answer] | None:

@@ -20,7 +20,7 @@ from meshnode.models.middleware.redaction import with_redaction
 from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.native_formats import with_native_formats
-from meshnode.models.providers import Findable, provider_of
+from meshnode.models.providers import HealthCheckable, provider_of
 from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call, Usage
 from meshnode.models.stored_responses import IssuedIds
 
@@ -175,10 +175,10 @@ class Endpoint:
     def _failed(self) -> None:
         """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
         self.figures.changed()
-        if isinstance(self._provider, Findable) and (self._probe_task is None or self._probe_task.done()):
+        if isinstance(self._provider, HealthCheckable) and (self._probe_task is None or self._probe_task.done()):
             self._probe_task = asyncio.get_running_loop().create_task(self._probe(self._provider))
 
-    async def _probe(self, provider: Findable) -> None:
+    async def _probe(self, provider: HealthCheckable) -> None:
         pause_s = PROBE_DELAY_S
         while self._breaker.is_open:
             await asyncio.sleep(pause_s)

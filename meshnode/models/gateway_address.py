@@ -99,7 +99,7 @@ class GatewayAddress(msgspec.Struct, frozen=True):
         return f"{self.key}/{suffix}" if suffix else self.key
 
     def __repr__(self) -> str:
-        return f"Reach({self.base!r})"  # without the key: it may end up in a log
+        return f"GatewayAddress({self.base!r})"  # without the key: it may end up in a log
 
 
 def past_proxies(*hosts: str) -> Mapping[str, str]:

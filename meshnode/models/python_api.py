@@ -25,7 +25,7 @@ _MESSAGES_HINT = "pass a string or a list of messages: [{'role': 'user', 'conten
 _NO_MESSAGE = (str, bytes, int, float, list, tuple, type(None))  # other objects may serialize to a message
 
 
-class Said(msgspec.Struct, frozen=True):
+class ChatResponse(msgspec.Struct, frozen=True):
     """A chat response. body: the full response in OpenAI's format. endpoint: the "node/model" that served it."""
 
     text: str
@@ -45,7 +45,7 @@ async def chat(
     timeout_s: float | None = None,
     reuse: bool | None = None,
     **fields: Any,
-) -> Said:
+) -> ChatResponse:
     """Send a chat request and return the complete response."""
     answer = await ask(
         _call(model, "chat", {"messages": _as_messages(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
@@ -55,7 +55,7 @@ async def chat(
         text = payload["choices"][0]["message"].get("content") or ""
     except (KeyError, IndexError, TypeError, AttributeError):
         raise RemoteError(f"the response from {answer.endpoint} has no message", code="bad_answer") from None
-    return Said(text, answer.usage, answer.endpoint, payload)
+    return ChatResponse(text, answer.usage, answer.endpoint, payload)
 
 
 async def stream(
@@ -183,3 +183,7 @@ def _text_of(data: bytes) -> str:
         raise RemoteError(str(error_of(data).get("message")), code="broken_off")
     choices = payload.get("choices") if isinstance(payload, dict) else None
     return (choices[0].get("delta") or {}).get("content") or "" if choices else ""
+
+
+# The name in earlier releases.
+Said = ChatResponse

@@ -34,7 +34,7 @@ class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
     in_flight: int = -1
 
 
-class AskModel(Request[ResponsePart], array_like=True, frozen=True):
+class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
     """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set."""
 
     command: ClassVar[str] = "mesh.models.ask"
@@ -111,12 +111,12 @@ class RemoteEndpoint:
         self._in_flight -= 1
 
     async def _whole(self, call: Call) -> Answer:
-        part = await self._mesh.request(self.node_id, AskModel(call), timeout_s=self._timeout_s(call))
+        part = await self._mesh.request(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))
         self._update_load(part)
         return Answer(part.status, part.body, headers=part.headers, usage=part.usage)
 
     async def _streamed(self, call: Call, name: str) -> Answer:
-        parts = self._mesh.stream(self.node_id, AskModel(call), timeout_s=self._timeout_s(call))
+        parts = self._mesh.stream(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))
         try:
             first = await anext(parts)
         except BaseException as error:

@@ -102,7 +102,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True):
     cache_control: str = ""
 
 
-class Pieces(Protocol):
+class ByteStream(Protocol):
     """A byte stream that must be read to the end or closed. Closing it stops the server."""
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -118,7 +118,7 @@ class Pieces(Protocol):
         ...
 
 
-class Chunks(Pieces, Protocol):
+class Chunks(ByteStream, Protocol):
     """A streamed response body with token usage."""
 
     @property
@@ -267,3 +267,7 @@ class _SingleChunk:
 Backend: TypeAlias = Callable[[Call], Awaitable[Answer]]
 #: Middleware: wraps one backend in another.
 BackendMiddleware: TypeAlias = Callable[[Backend], Backend]
+
+
+# The name in earlier releases.
+Pieces = ByteStream

@@ -36,10 +36,16 @@ from meshnode.models.limits.middleware import warn_without_price, with_limits
 from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
-from meshnode.models.limits.spend_records import Spending, Spent
+from meshnode.models.limits.spend_records import GetSpend, Spending
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.model_groups import ModelGroup
-from meshnode.models.remote_endpoints import AskModel, DeliveryBarrier, RemoteEndpoints, ResponsePart, response_parts
+from meshnode.models.remote_endpoints import (
+    DeliveryBarrier,
+    ModelRequest,
+    RemoteEndpoints,
+    ResponsePart,
+    response_parts,
+)
 from meshnode.models.request_types import Answer, Call, Origin, Usage
 from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.models.stored_responses import HoldsResponse
@@ -48,7 +54,7 @@ from meshnode.usage import Use
 
 if TYPE_CHECKING:
     from meshnode.models.middleware.single_flight import Cache
-    from meshnode.models.python_api import Messages, Said
+    from meshnode.models.python_api import ChatResponse, Messages
 
 log = structlog.get_logger("meshnode.models")
 
@@ -98,12 +104,12 @@ class Models:
         self.spending = Spending(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
-        mesh.serve(Spent, lambda request, _: self.spending.sums(request.by, request.since, request.only))
+        mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
         mesh.serve(GetQuotaWaiters, lambda _, __: self.limits.waiting())
         mesh.serve(GetRetryWaiters, lambda _, __: self._dispatcher.waits.count() if "_dispatcher" in vars(self) else {})
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(GetTime, lambda _, __: time.time())
-        mesh.serve(AskModel, self._handle_request)
+        mesh.serve(ModelRequest, self._handle_request)
         mesh.serve(HoldsResponse, self._handle_holds)
         mesh.serve(DeliveryBarrier, lambda _, __: True)
         mesh.serve(GetOffers, self._handle_offers)
@@ -153,7 +159,7 @@ class Models:
     def _is_known(self, model: str) -> bool:
         return model in self._endpoints or bool(self._peers.of(model))
 
-    async def chat(self, model: str, messages: Messages, **fields: Any) -> Said:
+    async def chat(self, model: str, messages: Messages, **fields: Any) -> ChatResponse:
         """Send a prompt or conversation to a model. `fields` are OpenAI chat completion parameters.
 
         For timeout_s and reuse, see `Call`. Raises BudgetUsedUp and the errors of `ask`. An error response becomes
@@ -418,7 +424,7 @@ class Models:
         endpoint = self._endpoints.get(message.model)
         return endpoint is not None and await endpoint.holds(message.id)
 
-    def _handle_request(self, message: AskModel, caller: Caller) -> Any:
+    def _handle_request(self, message: ModelRequest, caller: Caller) -> Any:
         endpoint = self._endpoints.get(message.call.model)
         if endpoint is None or self._leaving:
             raise Unreachable(f"this node no longer offers the model {message.call.model!r}")

@@ -19,7 +19,7 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import SseParser, data_of
-from meshnode.models.request_types import Pieces, Usage, UsageDetails
+from meshnode.models.request_types import ByteStream, Usage, UsageDetails
 
 _MAX_COUNT = 1 << 32
 _STANDARD_TIERS = ("default", "standard", "auto", "on_demand")
@@ -162,7 +162,7 @@ class UsageCountingStream:
     show: whether the client requested usage. If not, usage-only chat events are dropped.
     """
 
-    def __init__(self, source: Pieces, *, show: bool) -> None:
+    def __init__(self, source: ByteStream, *, show: bool) -> None:
         self._source = source
         self._show = show
         self._events = SseParser()

@@ -28,7 +28,7 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import MeshError, MeshTimeout
 from meshnode.models.request_types import Call
-from meshnode.recovery import Category, Helps, category_of_status
+from meshnode.recovery import Category, RetryCondition, category_of_status
 
 SHOULD_RETRY = "x-should-retry"
 RETRY_AFTER_MS = "retry-after-ms"
@@ -82,7 +82,7 @@ def is_busy(status: int) -> bool:
 
 def is_retryable(status: int) -> bool:
     """Return whether a status is retryable on the same endpoint by default."""
-    return category_of_status(status).helps is Helps.LATER
+    return category_of_status(status).helps is RetryCondition.LATER
 
 
 def is_auth_error(status: int) -> bool:

@@ -25,7 +25,7 @@ LOCATE_S = 10.0
 MAX_LOCATIONS = 256
 
 
-class AskRuns(Request[bytes], array_like=True, frozen=True):
+class QueryRuns(Request[bytes], array_like=True, frozen=True):
     """Query of a peer's stored runs. The reply is JSON."""
 
     command: ClassVar[str] = "mesh.observe.runs"
@@ -50,7 +50,7 @@ class MeshRuns:
 
     def serve(self) -> None:
         """Register the handler for peers' queries."""
-        self._mesh.serve(AskRuns, lambda message, _caller: self._query_local(message.question, message.given))
+        self._mesh.serve(QueryRuns, lambda message, _caller: self._query_local(message.question, message.given))
 
     async def newest(self, params: Mapping[str, str]) -> list[dict[str, Any]]:
         """List the newest runs of all responsive nodes. A run with several copies appears once."""
@@ -147,7 +147,7 @@ class MeshRuns:
     async def _query_peers(self, query: str, params: Mapping[str, str], timeout_s: float) -> dict[str, bytes]:
         """Return the responses by node id, skipping peers that are down, busy or too old."""
         peers = self._peers()
-        requests = (self._mesh.request(peer, AskRuns(query, dict(params)), timeout_s=timeout_s) for peer in peers)
+        requests = (self._mesh.request(peer, QueryRuns(query, dict(params)), timeout_s=timeout_s) for peer in peers)
         responses = await asyncio.gather(*requests, return_exceptions=True)
         return {peer: response for peer, response in zip(peers, responses, strict=True) if isinstance(response, bytes)}
 
@@ -156,7 +156,7 @@ class MeshRuns:
             return await self._query_local(query, params)
         if node not in self._peers():
             raise Unreachable("the node that stores this run is down; start it")
-        return await self._mesh.request(node, AskRuns(query, dict(params)), timeout_s=QUERY_TIMEOUT_S)
+        return await self._mesh.request(node, QueryRuns(query, dict(params)), timeout_s=QUERY_TIMEOUT_S)
 
     async def _query_local(self, query: str, params: Mapping[str, str]) -> bytes:
         own = {str(self._node.ready["mesh_id"])} - {""}  # empty while joining

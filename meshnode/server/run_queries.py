@@ -22,7 +22,7 @@ from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import read_records
 from meshnode.evaluation.store.run_liveness import resume_hint, run_status
 from meshnode.evaluation.store.runs import LAST, MESH, Finished, Run, RunReader, Runs, no_such_run
-from meshnode.evaluation.stored_row import KeptRow, split, to_stored_row
+from meshnode.evaluation.stored_row import StoredRow, split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimisation.parameter_importance import importance_of
@@ -217,7 +217,7 @@ def _isolated(fields: Any) -> Any:
 
 
 def _whole(row: Finished, first: int) -> dict[str, Any]:
-    stored: KeptRow = to_stored_row(row, first)
+    stored: StoredRow = to_stored_row(row, first)
     error, account = stored.error, stored.account or Account()
     return {
         "index": stored.index,

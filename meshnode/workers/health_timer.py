@@ -15,7 +15,7 @@ IDLE_INTERVAL_S = 1.0
 class WorkerHealthCheck(Protocol):
     """The callback for each health check."""
 
-    def __call__(self, now: float, paused_s: float, *, calm: bool) -> None:
+    def __call__(self, now: float, paused_s: float, *, idle: bool) -> None:
         """Run a check. paused_s: how long this process stalled, which must not count against workers."""
         ...
 
@@ -31,7 +31,7 @@ class HealthTimer:
         self._due = 0.0
         self._timer = self._soon()
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Switch to the short interval."""
         if self._calm:
             self._timer.cancel()
@@ -52,6 +52,6 @@ class HealthTimer:
     def _on_timer(self) -> None:
         now = self._loop.time()
         paused_s = max(0.0, now - self._due - BUSY_INTERVAL_S)
-        calm, self._calm = self._calm, self._is_calm()
+        idle, self._calm = self._calm, self._is_calm()
         self._timer = self._at(next_aligned_time(self._loop, IDLE_INTERVAL_S)) if self._calm else self._soon()
-        self._check(now, paused_s, calm=calm)
+        self._check(now, paused_s, idle=idle)

@@ -44,7 +44,7 @@ class Worker(Protocol):
         """Kill the worker and its descendants; `exited` follows."""
         ...
 
-    def vitals(self) -> WorkerProcessStats | None:
+    def read_stats(self) -> WorkerProcessStats | None:
         """Return the worker's process statistics."""
         ...
 
@@ -130,7 +130,7 @@ class ThreadWorker:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._pool_loop.call_soon(self._exited, self.name, "left")
 
-    def vitals(self) -> WorkerProcessStats | None:
+    def read_stats(self) -> WorkerProcessStats | None:
         """Return None: a thread has no process statistics."""
         return None
 

@@ -52,7 +52,7 @@ from meshnode.workers.tool_calls import OnToolCall, ToolCalls
 
 OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker, and again before killing it
 MAX_TOOL_CALLS = 256
-MAX_LETHAL = 1024
+MAX_CRASHING_JOBS = 1024
 MAX_TIMEOUT_S = 7 * 86400.0
 _COUNTED = "done raised timed_out declined cancelled refused crashes retried tasks_given_up reloads"
 
@@ -98,7 +98,7 @@ class WorkerPool:
         self._overdue = TimeoutEnforcer(self._jobs, self._assignment, self._supervisor, self._time_limits)
         self._variables: Variables | None = None
         self.unbuilt = BuildFailures()
-        self._lethal: dict[bytes, str] = {}  # errors of tasks that kept crashing workers, newest last
+        self._crashing_jobs: dict[bytes, str] = {}  # errors of tasks that kept crashing workers, newest last
         self._numbers = 0
         self._mark = f"{uuid4().hex[:12]}-"
         self._state = "not started"
@@ -196,7 +196,7 @@ class WorkerPool:
         self._check_serving()
         if not 0 < task.timeout_s <= MAX_TIMEOUT_S:  # also refuses nan
             raise InvalidInput(f"timeout_s must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {task.timeout_s}")
-        if why := self._lethal.get(digest_of(task)) if task.attempt > 1 else None:
+        if why := self._crashing_jobs.get(digest_of(task)) if task.attempt > 1 else None:
             raise WorkerCrashed(why)  # the retry belongs on another node
         limit = max(8, self.slots) if self._queue is None else self._queue
         if not may_queue(task, self._jobs.values(), self._assignment.queued, limit):
@@ -301,15 +301,15 @@ class WorkerPool:
 
     def _describe(self, member: SupervisedWorker) -> dict[str, Any]:
         seat = self._assignment.workers.get(member.name)
-        vitals = member.worker.vitals()
+        stats = member.worker.read_stats()
         return {
             "name": member.name,
             "pid": member.worker.pid,
             "state": "retiring" if member.retiring else "ready" if seat is not None else "starting",
             "busy": len(seat.held) if seat is not None else 0,
-            "rss_bytes": vitals.rss_bytes if vitals is not None else None,
+            "rss_bytes": stats.rss_bytes if stats is not None else None,
             "age_s": round(self._loop.time() - member.started_at, 3),
-            "silent_s": round(self._loop.time() - member.heard_at, 3),
+            "silent_s": round(self._loop.time() - member.last_contact_at, 3),
         }
 
     def version_of(self, worker: str) -> str:
@@ -321,7 +321,7 @@ class WorkerPool:
 
     async def _outcome(self, job: Job) -> TaskReply:
         if self._health_timer is not None:
-            self._health_timer.hurry()
+            self._health_timer.expedite()
         try:
             return await job.future
         except asyncio.CancelledError:
@@ -405,7 +405,7 @@ class WorkerPool:
             elif isinstance(message, Failed):
                 self._supervisor.failed(member, message.message)
         if member is not None:
-            member.heard_at = self._loop.time()
+            member.last_contact_at = self._loop.time()
             member.disturbed_at = None
             if member.retiring:
                 self._supervisor.end_if_idle(member)
@@ -423,7 +423,7 @@ class WorkerPool:
         if member is not None:
             self._supervisor.worked(member)
             if message.job in member.stuck:
-                self._supervisor.unstuck(member, message.job)
+                self._supervisor.on_unblocked(member, message.job)
         holder = self._supervisor.members.get(self._assignment.holder(job.number) or "")
         if holder is not None and holder is not member:
             # The first worker replied before it died, so the retry is redundant.
@@ -499,9 +499,9 @@ class WorkerPool:
             job = self._jobs[number]
             killed = f"{job.name} crashed its worker {MAX_ATTEMPTS} times; the last worker {why}"
             if isinstance(job.message, Run):
-                self._lethal[digest_of(job.message.task)] = killed
-                while len(self._lethal) > MAX_LETHAL:
-                    del self._lethal[next(iter(self._lethal))]
+                self._crashing_jobs[digest_of(job.message.task)] = killed
+                while len(self._crashing_jobs) > MAX_CRASHING_JOBS:
+                    del self._crashing_jobs[next(iter(self._crashing_jobs))]
             job.end(WorkerCrashed(killed))
             self._forget(number)
         for job in [job for job in self._jobs.values() if job.worker == member.name]:
@@ -527,9 +527,9 @@ class WorkerPool:
                 self._forget(job.number)
         self._on_change()
 
-    def _check_health(self, now: float, paused_s: float, *, calm: bool) -> None:
-        self._counts["timed_out"] += self._overdue.check(now, patience_s=OVERDUE_S)
-        self._supervisor.check_health(now, paused_s, calm=calm)
+    def _check_health(self, now: float, paused_s: float, *, idle: bool) -> None:
+        self._counts["timed_out"] += self._overdue.check(now, grace_s=OVERDUE_S)
+        self._supervisor.check_health(now, paused_s, idle=idle)
 
 
 def ThreadPool(app: App, *, threads: int = 8, limits: Limits | None = None, **seams: Any) -> WorkerPool:  # noqa: N802 - reads as the class it stands in for

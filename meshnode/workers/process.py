@@ -48,7 +48,7 @@ from meshnode.workers.protocol import (
 from meshnode.workers.runner import Runner
 
 HELLO_TIMEOUT_MS = 30_000
-FAREWELL_MS = 5_000
+EXIT_LINGER_MS = 5_000
 PARENT_CHECK_S = 1.0
 SWITCH_S = 0.001  # with the default 5 ms, one CPU-bound thread would delay all other responses
 _PR_SET_PDEATHSIG = 1  # prctl(2)
@@ -93,7 +93,7 @@ def main(arguments: list[str]) -> NoReturn:
         if error.__cause__ is not None:
             sys.stderr.write(user_traceback(error.__cause__))
         socket.send(encode([Failed(hide_in_text(text))]))
-        socket.poll(FAREWELL_MS)  # wait to be killed, so the pool sees the error before the exit
+        socket.poll(EXIT_LINGER_MS)  # wait to be killed, so the pool sees the error before the exit
         _exit(3)
     output.restore()
     loop = asyncio.new_event_loop()

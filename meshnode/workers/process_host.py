@@ -206,7 +206,7 @@ class ProcessWorker:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
-    def vitals(self) -> WorkerProcessStats | None:
+    def read_stats(self) -> WorkerProcessStats | None:
         """Read the worker's statistics from /proc."""
         return read_process_stats(self.pid)
 

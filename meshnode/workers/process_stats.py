@@ -34,9 +34,9 @@ def read_jobs(pid: int) -> dict[int, int]:
     except OSError:
         return {}
     for thread in threads:
-        name, vitals = _read(f"/proc/{pid}/task/{thread}/stat")
-        if vitals is not None and name.startswith(_JOB) and name[len(_JOB) :].isdigit():
-            ticks[int(name[len(_JOB) :])] = vitals.cpu_ticks
+        name, stats = _read(f"/proc/{pid}/task/{thread}/stat")
+        if stats is not None and name.startswith(_JOB) and name[len(_JOB) :].isdigit():
+            ticks[int(name[len(_JOB) :])] = stats.cpu_ticks
     return ticks
 
 
@@ -80,8 +80,8 @@ def _read(path: str) -> tuple[bytes, WorkerProcessStats | None]:
     # The second field is the name in brackets and may hold anything, brackets too.
     end = text.rindex(b")")
     fields = text[end + 2 :].split()
-    vitals = WorkerProcessStats(fields[0].decode(), int(fields[11]) + int(fields[12]), int(fields[21]) * _PAGE_BYTES)
-    return text[text.index(b"(") + 1 : end], vitals
+    stats = WorkerProcessStats(fields[0].decode(), int(fields[11]) + int(fields[12]), int(fields[21]) * _PAGE_BYTES)
+    return text[text.index(b"(") + 1 : end], stats
 
 
 @cache

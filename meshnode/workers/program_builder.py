@@ -159,10 +159,10 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         place = error_location(error)
         at = f" ({place})" if place else ""
         raise AppError(f"program {name!r}: its builder raised {one_line(error)}{at}") from error
-    own_call = partial(_isolate_calls, state=given, home=builder.__module__, keeps=app.keeps.get(name, "nothing"))
+    own_call = partial(_isolate_calls, state=given, package=builder.__module__, keeps=app.keeps.get(name, "nothing"))
     if has_life_cycle(instance):
         try:
-            life = LifeCycle(instance, own_call, home=builder.__module__)
+            life = LifeCycle(instance, own_call, package=builder.__module__)
         except AppError as error:
             raise AppError(f"program {name!r}: {redacted_message(error)}") from None
         return Program(
@@ -217,13 +217,13 @@ def _takes_state(instance: Any) -> bool:
 
 
 def _isolate_calls(
-    function: Callable[..., Any], *, state: Mapping[str, Any] | None, home: str, keeps: Keeps
+    function: Callable[..., Any], *, state: Mapping[str, Any] | None, package: str, keeps: Keeps
 ) -> Callable[[Any, Any], Any]:
     """Wrap a function so that each call gets its own copy, unless `keeps` is "worker"."""
     function = function if state is None else partial(function, state=state)
     if keeps == "worker":
         return _adapt_call(function)
-    built = Built(function, home=home)
+    built = Built(function, package=package)
     if built.is_changeless:
         return _adapt_call(function)
     call = _invoker(function)

@@ -66,10 +66,10 @@ class LifeCycle:
     """
 
     def __init__(
-        self, instance: Any, adapt: Callable[[Callable[..., Any]], Callable[[Any, Any], Any]], *, home: str = ""
+        self, instance: Any, adapt: Callable[[Callable[..., Any]], Callable[[Any, Any], Any]], *, package: str = ""
     ) -> None:
         self._made = instance
-        self._built = Built(instance, home=home)
+        self._built = Built(instance, package=package)
         self._adapt = adapt
         self._prepared: list[tuple[dict[str, Any], Callable[[Any, Any], Any]]] = []  # the newest last
         self._lock = threading.Lock()

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: (name, arguments) -> the tool's value, or an awaitable of it in an async program
 CallTool = Callable[[str, dict[str, Any]], Any]
 
-ASK_ROLE = "ask role"  # pseudo-tool for role calls; not a valid tool name
+CALL_ROLE = "ask role"  # pseudo-tool for role calls; not a valid tool name
 
 
 class ProgramSession:
@@ -120,7 +120,7 @@ class Roles:
         """Call a role by name with a mapping of inputs."""
         packed = pack(dict(inputs), name=f"{name}'s inputs")
         nth, self._call_counts[name, packed] = self._call_counts[name, packed], self._call_counts[name, packed] + 1
-        response = self._tools.call(ASK_ROLE, {"role": name, "inputs": packed, "nth": nth})
+        response = self._tools.call(CALL_ROLE, {"role": name, "inputs": packed, "nth": nth})
         return self._later(name, response) if inspect.isawaitable(response) else self._outputs(name, response)
 
     async def _later(self, name: str, response: Awaitable[Any]) -> dict[str, Any]:

@@ -96,7 +96,7 @@ class Variables(msgspec.Struct, array_like=True, frozen=True, tag=6):
     values: bytes
 
 
-class ToolAnswer(msgspec.Struct, array_like=True, frozen=True, tag=7):
+class ToolResult(msgspec.Struct, array_like=True, frozen=True, tag=7):
     """The outcome of a tool call that a program made: a packed value, or the code and text of an error."""
 
     call: int
@@ -187,7 +187,7 @@ class WorkerModelUsage(msgspec.Struct, array_like=True, frozen=True, tag=29):
     uses: list[Use]
 
 
-ToWorker: TypeAlias = Begin | Run | RunTool | Cancel | Ping | Variables | ToolAnswer | Stop
+ToWorker: TypeAlias = Begin | Run | RunTool | Cancel | Ping | Variables | ToolResult | Stop
 FromWorker: TypeAlias = (
     Hello | Ready | Failed | Built | Done | Declined | TimedOut | Stuck | Pong | ToolCall | WorkerModelUsage
 )

@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 
 from channels.errors import Fault
 from meshnode import usage
-from meshnode.account import Keeping
+from meshnode.account import AccountRecorder
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
@@ -48,8 +48,8 @@ from meshnode.workers.protocol import (
     Stuck,
     Task,
     TimedOut,
-    ToolAnswer,
     ToolCall,
+    ToolResult,
     ToWorker,
     Variables,
     WorkerModelUsage,
@@ -140,7 +140,7 @@ class Runner:
             self._cancel(message.job)
         elif isinstance(message, RunTool):
             self._run_tool(message)
-        elif isinstance(message, ToolAnswer):
+        elif isinstance(message, ToolResult):
             self._answer(message)
         elif isinstance(message, Variables):
             self._variables = MappingProxyType(unpack(message.values))
@@ -497,7 +497,7 @@ class Runner:
         self._calls[self._next_call] = running
         self._send(ToolCall(self._next_call, running.job, name, args))
 
-    def _answer(self, message: ToolAnswer) -> None:
+    def _answer(self, message: ToolResult) -> None:
         running = self._calls.pop(message.call, None)
         future = running.calls.pop(message.call, None) if running is not None else None
         if future is None or future.cancelled():
@@ -546,5 +546,5 @@ def _do_nothing() -> None:
     pass
 
 
-def _recorder_for(running: _Running) -> Keeping | None:
-    return Keeping() if isinstance(running.work, Task) and running.work.accounted else None
+def _recorder_for(running: _Running) -> AccountRecorder | None:
+    return AccountRecorder() if isinstance(running.work, Task) and running.work.accounted else None

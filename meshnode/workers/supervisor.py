@@ -63,7 +63,7 @@ class SupervisedWorker:
     worker: Worker
     ready: asyncio.Future[Ready]
     started_at: float
-    heard_at: float
+    last_contact_at: float
     pinged_at: float = -math.inf
     disturbed_at: float | None = None  # time of the first unanswered interrupt
     cpu_ticks: int = -1
@@ -312,7 +312,7 @@ class WorkerSupervisor:
             self._replace(member)
         self.end_if_idle(member)
 
-    def unstuck(self, member: SupervisedWorker, job: int) -> None:
+    def on_unblocked(self, member: SupervisedWorker, job: int) -> None:
         """Record that a stuck job finished, and cancel a replacement that is still loading."""
         member.stuck.discard(job)
         position, successor = member.place, self.members.get(member.place.worker)
@@ -330,7 +330,7 @@ class WorkerSupervisor:
         position = member.place
         if member.retiring or position.worker != member.name or position.retry is not None:
             return  # a replacement exists or is scheduled
-        stats, free = member.worker.vitals(), free_bytes()
+        stats, free = member.worker.read_stats(), free_bytes()
         if stats is None or free is None or stats.rss_bytes < free:
             log.warning("a run can't be stopped; its worker is replaced once another is ready", worker=member.name)
             self._relaunch(position, delay_s=0.0)
@@ -410,12 +410,12 @@ class WorkerSupervisor:
         """Whether every worker is ready and none is stuck or retiring."""
         return all(member.is_up and not (member.stuck or member.retiring) for member in self.members.values())
 
-    def check_health(self, now: float, paused_s: float = 0.0, *, calm: bool = False) -> None:
-        """Check the health of all workers. calm: the pool is idle, so ping less often."""
+    def check_health(self, now: float, paused_s: float = 0.0, *, idle: bool = False) -> None:
+        """Check the health of all workers. idle: the pool is idle, so ping less often."""
         if paused_s > 0:
             for member in self.members.values():
-                member.heard_at += paused_s
-        ping_s = max(PING_S, self._limits.liveness_s / 4) if calm else PING_S
+                member.last_contact_at += paused_s
+        ping_s = max(PING_S, self._limits.liveness_s / 4) if idle else PING_S
         for member in list(self.members.values()):
             if not member.kill_reason:
                 why = self._kill_reason(member, now, ping_s)
@@ -433,10 +433,10 @@ class WorkerSupervisor:
         if now - member.pinged_at >= ping_s:
             member.pinged_at = now
             member.worker.send(Ping())
-        silent_s = now - member.heard_at
+        silent_s = now - member.last_contact_at
         if limits.memory_limit_bytes is None and silent_s < limits.liveness_s / 2:
             return ""
-        stats = member.worker.vitals()
+        stats = member.worker.read_stats()
         if stats is None:
             return ""
         if limits.memory_limit_bytes is not None and stats.rss_bytes > limits.memory_limit_bytes:
@@ -447,7 +447,7 @@ class WorkerSupervisor:
         if stats.cpu_ticks != member.cpu_ticks or stats.state in "RD":
             # Holding the GIL in C code, or waiting for CPU or disk: not hung, and bounded by the task timeout.
             member.cpu_ticks = stats.cpu_ticks
-            member.heard_at = max(member.heard_at, now - limits.liveness_s / 2)
+            member.last_contact_at = max(member.last_contact_at, now - limits.liveness_s / 2)
             return ""
         if silent_s < limits.liveness_s:
             return ""

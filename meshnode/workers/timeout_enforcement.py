@@ -36,18 +36,18 @@ class TimeoutEnforcer:
         self._time_limits = time_limits
         self._ticks: dict[SupervisedWorker, dict[int, int]] = {}  # CPU ticks per job at the last check
 
-    def check(self, now: float, *, patience_s: float) -> int:
-        """Interrupt or kill blocked workers; return the number of jobs failed. patience_s: the delay per step."""
+    def check(self, now: float, *, grace_s: float) -> int:
+        """Interrupt or kill blocked workers; return the number of jobs failed. grace_s: the delay per step."""
         late: dict[SupervisedWorker, set[int]] = {}
         for job in self._jobs.values():
             # Include cancelled jobs: they still block their worker.
-            if not job.sent_at or now < job.sent_at + job.timeout_s + patience_s:
+            if not job.sent_at or now < job.sent_at + job.timeout_s + grace_s:
                 continue
             member = self._supervisor.members.get(job.worker or self._assignment.holder(job.number) or "")
             if member is None or member.kill_reason:
                 continue
             due = job.sent_at + self._time_of(job, member)
-            if now >= due + patience_s and member.heard_at <= due:
+            if now >= due + grace_s and member.last_contact_at <= due:
                 late.setdefault(member, set()).add(job.number)
         self._ticks = {member: ticks for member, ticks in self._ticks.items() if member in late}
         ended = 0
@@ -55,7 +55,7 @@ class TimeoutEnforcer:
             if member.disturbed_at is None:
                 member.disturbed_at = now
             culprit = self._computing(member)
-            if culprit in jobs or now >= member.disturbed_at + patience_s:
+            if culprit in jobs or now >= member.disturbed_at + grace_s:
                 ended += self._end(member, jobs, culprit)
             else:
                 member.worker.interrupt()

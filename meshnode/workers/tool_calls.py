@@ -14,7 +14,7 @@ from meshnode.errors import Closed, MeshTimeout
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.workers.hosts import Worker
 from meshnode.workers.jobs import Job
-from meshnode.workers.protocol import Run, Task, ToolAnswer, ToolCall
+from meshnode.workers.protocol import Run, Task, ToolCall, ToolResult
 
 #: (name, arguments, the task whose program calls) -> the tool's value; the node routes it to the session's owner
 OnToolCall: TypeAlias = Callable[[str, dict[str, Any], Task], Awaitable[Any]]
@@ -30,7 +30,7 @@ class ToolCalls:
     def start(self, worker: Worker, job: Job | None, message: ToolCall) -> None:
         """Start a tool call for a program."""
         if job is None or not isinstance(job.message, Run) or job.future.done():
-            worker.send(ToolAnswer(message.call, b"", Closed.code, "the run that called this tool has ended"))
+            worker.send(ToolResult(message.call, b"", Closed.code, "the run that called this tool has ended"))
             return
         task = job.message.task
         call = asyncio.get_running_loop().create_task(self._answer(worker, task, message))
@@ -65,11 +65,11 @@ class ToolCalls:
             tool_depth.set(task.depth)
             async with asyncio.timeout(task.timeout_s):  # a backstop in case the worker is lost
                 value = await self._on_tool_call(message.name, unpack(message.args), task)
-            answer = ToolAnswer(message.call, pack(value, name=f"{message.name}'s value"))
+            answer = ToolResult(message.call, pack(value, name=f"{message.name}'s value"))
         except TimeoutError as error:
             text = redacted_message(error) or f"tool {message.name!r} did not respond within the calling run's timeout"
-            answer = ToolAnswer(message.call, b"", MeshTimeout.code, text)
+            answer = ToolResult(message.call, b"", MeshTimeout.code, text)
         except Exception as error:  # every failure is reported to the program
             fault = redacted_fault(error)
-            answer = ToolAnswer(message.call, b"", fault.code, fault.message)
+            answer = ToolResult(message.call, b"", fault.code, fault.message)
         worker.send(answer)

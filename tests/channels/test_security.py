@@ -211,7 +211,7 @@ async def test_a_handshake_waits_for_a_key_that_is_about_to_become_known(zeromq:
         asked.append(key)
         return keys.owners.get(key)
 
-    secured = msgspec.structs.replace(keys.make("a"), patience_s=60.0, allowed=allowed)
+    secured = msgspec.structs.replace(keys.make("a"), key_wait_s=60.0, allowed=allowed)
     a = await zeromq.open("a", security=secured, introduce=False)
     b = await zeromq.open("b", security=keys.make("b", known_as=""), introduce=False)
     b.set_peer("a", a.addresses, keys.pairs["a"][0])
@@ -225,7 +225,7 @@ async def test_a_handshake_waits_for_a_key_that_is_about_to_become_known(zeromq:
 
 async def test_unknown_key_is_rejected_after_the_timeout(zeromq: Mesh) -> None:
     keys = Keys()
-    secured = msgspec.structs.replace(keys.make("a"), patience_s=0.1)
+    secured = msgspec.structs.replace(keys.make("a"), key_wait_s=0.1)
     a = await zeromq.open("a", security=secured, introduce=False)
     b = await zeromq.open("b", security=keys.make("b", known_as=""), introduce=False)
     b.set_peer("a", a.addresses, keys.pairs["a"][0])
@@ -267,7 +267,7 @@ async def test_knock_is_called_before_connecting(zeromq: Mesh) -> None:
     keys = Keys()
     knocked: list[str] = []
     a = await zeromq.open(
-        "a", security=msgspec.structs.replace(keys.make("a"), knock=knocked.append), introduce=False
+        "a", security=msgspec.structs.replace(keys.make("a"), send_introduction=knocked.append), introduce=False
     )  # fmt: skip
     b = await zeromq.open("b", security=keys.make("b"), introduce=False)
     keys.introduce({"a": a, "b": b})

@@ -200,7 +200,7 @@ class Replay:
 def main(folder: str) -> None:
     replay, totals = Replay(), defaultdict(Counter)
     with gateway({name: name for name in UPSTREAMS}, replay.respond) as (url, mesh):
-        mesh._node.models._dispatcher.patience = ModelRetryPolicy(attempts=1)  # a recording never changes
+        mesh._node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=1)  # a recording never changes
         replay.connect(url)
         for exchange in exchanges(Path(folder)):
             own, checks = exchange.protocol, []

@@ -11,7 +11,7 @@ import structlog
 
 from meshnode.core.logs import add_log_context
 from meshnode.errors import InvalidInput, MeshError, Overloaded, RemoteError, Unreachable
-from meshnode.recovery import OURS, Category, Helps, Severity, category_of, category_of_status
+from meshnode.recovery import OURS, Category, RetryCondition, Severity, category_of, category_of_status
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "errors.md"
@@ -47,19 +47,19 @@ def test_the_docs_match_the_table():
         for name, known in OURS.items()
     ]
     text = PAGE.read_text()
-    for names in (Category, Severity, Helps):
+    for names in (Category, Severity, RetryCondition):
         assert [one for one in names if f"`{one}`" not in text] == []
 
 
 def test_errors_have_category_severity_and_retry_advice():
     error = Overloaded("full")
     assert (error.category, error.severity, error.helps) == ("busy", "info", "later")
-    assert InvalidInput("no").helps is Helps.NEVER
+    assert InvalidInput("no").helps is RetryCondition.NEVER
 
     class OfAUser(Unreachable):
         code = "of_a_user"
 
-    assert OfAUser("gone").helps is Helps.ELSEWHERE  # inherited from its base class
+    assert OfAUser("gone").helps is RetryCondition.ELSEWHERE  # inherited from its base class
 
 
 @pytest.mark.parametrize(
@@ -77,10 +77,10 @@ def test_a_remote_error_keeps_its_category(code, category):
 
 
 def test_third_party_errors_are_classified_by_name():
-    assert category_of(httpx.ConnectTimeout("…")).helps is Helps.ELSEWHERE
+    assert category_of(httpx.ConnectTimeout("…")).helps is RetryCondition.ELSEWHERE
     assert category_of(ModuleNotFoundError("…")) is Category.ABSENT
     assert category_of(ValueError("…")) is Category.PROGRAM
-    helped = {status for status in range(400, 600) if category_of_status(status).helps is Helps.LATER}
+    helped = {status for status in range(400, 600) if category_of_status(status).helps is RetryCondition.LATER}
     assert {408, 409, 429, 500, 502, 503, 504, 520, 529} <= helped
     assert not {400, 401, 403, 404, 413, 422, 501} & helped
 

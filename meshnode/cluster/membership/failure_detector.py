@@ -221,7 +221,7 @@ class Prober:
         if probe is not None:
             probe.nacks += 1
 
-    def on_stranger(self, sequence: int, source: str) -> None:
+    def on_unknown_sender(self, sequence: int, source: str) -> None:
         """Suspect the probed member, because a different node responded at its address."""
         probe = self._probes.get(sequence)
         if probe is not None and probe.target.record.address == source:

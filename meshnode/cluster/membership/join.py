@@ -2,8 +2,8 @@
 
     joiner                                   any member
       JoinRequest, padded  ───────────────>
-                           <───────────────  JoinAnswer: mesh id, its record, any holder of the joiner's identity
-                                             or JoinRefusal: wrong mesh, revoked, or the seed is still joining
+                           <───────────────  JoinResponse: mesh id, its record, any holder of the joiner's identity
+                                             or JoinRejection: wrong mesh, revoked, or the seed is still joining
       PushPull over the coordination channel: the full state
 
 The member is stateless and its response is never larger than the request, so spoofing gives no amplification. All seed
@@ -27,9 +27,9 @@ from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
     Alive,
     IdentityHolder,
-    JoinAnswer,
-    JoinRefusal,
+    JoinRejection,
     JoinRequest,
+    JoinResponse,
     Record,
     decode_update,
     encode,
@@ -66,14 +66,14 @@ class SeedJoiner(msgspec.Struct):
 
     carrier: GossipTransport
     seal: Callable[[JoinRequest], bytes]
-    enter: Callable[[JoinAnswer], Awaitable[None]]
+    enter: Callable[[JoinResponse], Awaitable[None]]
     node_id: str
     name: str
     mesh_id: str | None
     has_key: bool = False  # whether this node has a mesh key
     expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
     hopeless: bool = False  # set when retrying cannot help
-    _waiting: dict[bytes, asyncio.Future[JoinAnswer | JoinRefusal]] = {}
+    _waiting: dict[bytes, asyncio.Future[JoinResponse | JoinRejection]] = {}
     _silent: dict[SocketAddress, Refused] = {}  # cached diagnoses of unresponsive seeds
 
     async def join(self, seeds: Sequence[str], timeout_s: float) -> bool:
@@ -117,7 +117,7 @@ class SeedJoiner(msgspec.Struct):
             return ""
         return f"; {len(self._joiners(reasons))} of the {self.expect} expected nodes are running, start the others"
 
-    def on_response(self, answer: JoinAnswer | JoinRefusal) -> None:
+    def on_response(self, answer: JoinResponse | JoinRejection) -> None:
         """Deliver a join response to its pending request, if any."""
         waiting = self._waiting.get(answer.nonce)
         if waiting is not None and not waiting.done():
@@ -149,7 +149,7 @@ class SeedJoiner(msgspec.Struct):
             await asyncio.gather(*tasks, return_exceptions=True)
         return False
 
-    async def _complete_join(self, seed: str, answer: JoinAnswer, deadline: float) -> None:
+    async def _complete_join(self, seed: str, answer: JoinResponse, deadline: float) -> None:
         """Complete the join through the member at `seed`. Raises Refused or MeshError."""
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _ENTER_S)):
@@ -162,7 +162,7 @@ class SeedJoiner(msgspec.Struct):
                 raise
             raise Refused("the seed responds to gossip, but not on its coordination channel", final=False) from None
 
-    async def _mismatched_address(self, seed: str, answer: JoinAnswer) -> str | None:
+    async def _mismatched_address(self, seed: str, answer: JoinResponse) -> str | None:
         """Return the member's advertised address if its host differs from the seed's."""
         decoded = decode_update(answer.alive)  # already validated by `enter`
         assert isinstance(decoded, Alive)
@@ -174,7 +174,7 @@ class SeedJoiner(msgspec.Struct):
                 hosts.append(set())
         return None if hosts[0] & hosts[1] else decoded.record.address
 
-    async def _contact_seed(self, seed: str, deadline: float) -> JoinAnswer:
+    async def _contact_seed(self, seed: str, deadline: float) -> JoinResponse:
         try:
             split_address(seed)
             async with asyncio.timeout(5.0):
@@ -201,15 +201,15 @@ class SeedJoiner(msgspec.Struct):
             await asyncio.gather(*attempts, return_exceptions=True)
         raise failure
 
-    async def _contact_address(self, address: SocketAddress, deadline: float) -> JoinAnswer:
+    async def _contact_address(self, address: SocketAddress, deadline: float) -> JoinResponse:
         decoded = await self._request(address, deadline)
         if decoded is None:
             raise await self._diagnose_timeout(address, deadline)
-        if isinstance(decoded, JoinRefusal):
+        if isinstance(decoded, JoinRejection):
             raise Refused(decoded.reason, final=not decoded.retry, joiner=decoded.node_id if decoded.retry else "")
         return decoded
 
-    async def _request(self, address: SocketAddress, deadline: float) -> JoinAnswer | JoinRefusal | None:
+    async def _request(self, address: SocketAddress, deadline: float) -> JoinResponse | JoinRejection | None:
         """Send a join request and return the response, or None on timeout. Raises SeedIsSelf."""
         loop = asyncio.get_running_loop()
         request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
@@ -256,7 +256,7 @@ class SeedJoiner(msgspec.Struct):
         bases = [(host, port - spec.port_offset, *more) for spec in CHANNELS if port > spec.port_offset]
         answers = await asyncio.gather(*(self._request(base, deadline) for base in bases), return_exceptions=True)
         for base, answer in zip(bases, answers, strict=True):
-            if isinstance(answer, JoinAnswer):
+            if isinstance(answer, JoinResponse):
                 with suppress(Refused, ConfigError):
                     record = read_answer(answer, None)
                     if any(split_address(one.removeprefix("tcp://"))[1] == port for one in record.channels.values()):
@@ -273,24 +273,24 @@ class SeedJoiner(msgspec.Struct):
         return f"is a node with the same mesh key running there{bound}, and do both clocks agree?"
 
 
-def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinAnswer | JoinRefusal:
+def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinResponse | JoinRejection:
     """Build the response to a join request. `mesh_id` is None while this node is still joining."""
     me = swim.me
     if swim.is_revoked(request.node_id):
         reason = "the mesh's certificate authority has revoked this node; certify a new data directory to join again"
-        return JoinRefusal(request.nonce, me.node_id, reason, retry=False)
+        return JoinRejection(request.nonce, me.node_id, reason, retry=False)
     if mesh_id is None:
-        return JoinRefusal(request.nonce, me.node_id, f"{me.name} is still joining a mesh itself", retry=True)
+        return JoinRejection(request.nonce, me.node_id, f"{me.name} is still joining a mesh itself", retry=True)
     if request.mesh_id and request.mesh_id != mesh_id:
-        return JoinRefusal(request.nonce, me.node_id, other_mesh(mesh_id, request.mesh_id), retry=False)
+        return JoinRejection(request.nonce, me.node_id, other_mesh(mesh_id, request.mesh_id), retry=False)
     member, record = swim.member(request.node_id), swim.record(request.node_id)
     holder = None
     if member is not None and record is not None and member.state in ("alive", "suspect"):
         holder = IdentityHolder(record.name, record.address, record.started)
-    return JoinAnswer(request.nonce, mesh_id, encode(Alive(me)), holder, time.time_ns() // 1_000_000)
+    return JoinResponse(request.nonce, mesh_id, encode(Alive(me)), holder, time.time_ns() // 1_000_000)
 
 
-def read_answer(answer: JoinAnswer, mesh_id: str | None) -> Record:
+def read_answer(answer: JoinResponse, mesh_id: str | None) -> Record:
     """Return the responder's record. Raises Refused if it is malformed or from another mesh."""
     try:
         decoded = decode_update(answer.alive)
@@ -303,7 +303,7 @@ def read_answer(answer: JoinAnswer, mesh_id: str | None) -> Record:
     return decoded.record
 
 
-def _reachable(answer: JoinAnswer, attempts: Sequence[SocketAddress]) -> JoinAnswer:
+def _reachable(answer: JoinResponse, attempts: Sequence[SocketAddress]) -> JoinResponse:
     """Return the response if the member's advertised address is usable. Raises Refused otherwise."""
     try:
         decoded = decode_update(answer.alive)

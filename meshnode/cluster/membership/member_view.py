@@ -133,11 +133,11 @@ class MemberView:
         if differs:
             self._emit_change(known, known.state)
 
-    def accuse(self, known: MemberEntry, incarnation: int, doubted: int = 0) -> None:
-        """Suspect a member at this incarnation. `doubted` is the ticks already spent probing it again."""
+    def accuse(self, known: MemberEntry, incarnation: int, reprobe_ticks: int = 0) -> None:
+        """Suspect a member at this incarnation. `reprobe_ticks` is the ticks already spent probing it again."""
         if known.state in ("alive", "suspect"):
             claim = self._authority.sign(Suspect(known.record.node_id, incarnation, self.me.record.node_id))
-            self._on_state_claim(encode(claim), claim, doubted)
+            self._on_state_claim(encode(claim), claim, reprobe_ticks)
 
     def sign(self, claim: C) -> C:
         """Sign a claim made by this node."""
@@ -300,7 +300,7 @@ class MemberView:
             # A claim arrived before this record: keep the state, and gossip the record separately.
             self.broadcasts.membership.put((record.node_id, "record"), update)
 
-    def _on_state_claim(self, update: bytes, claim: StateClaim, doubted: int = 0) -> None:
+    def _on_state_claim(self, update: bytes, claim: StateClaim, reprobe_ticks: int = 0) -> None:
         known = self.table.get(claim.node_id)
         if known is self.me:
             self._on_accused(claim)
@@ -321,7 +321,7 @@ class MemberView:
         self._remember(update)
         self._set_state(known, state, claim.incarnation, update)
         if state == "suspect":
-            self._suspect(known, claim, doubted)
+            self._suspect(known, claim, reprobe_ticks)
 
     def _set_state(self, known: MemberEntry, state: MemberState, incarnation: int, claim: bytes) -> None:
         before = known.state
@@ -330,14 +330,14 @@ class MemberView:
         self.broadcasts.membership.put(known.record.node_id, claim or known.alive)
         self._emit_change(known, before)
 
-    def _suspect(self, known: MemberEntry, claim: StateClaim, doubted: int = 0) -> None:
+    def _suspect(self, known: MemberEntry, claim: StateClaim, reprobe_ticks: int = 0) -> None:
         assert isinstance(claim, Suspect)
         suspicion = self._suspicions[claim.node_id] = Suspicion(
             self._settings,
             members=self.table.live + 1,
             incarnation=claim.incarnation,
             accuser=claim.accuser,
-            started=self._timers.now - doubted,
+            started=self._timers.now - reprobe_ticks,
         )
         self._timers.after(suspicion.deadline() - self._timers.now, self._expire, known, suspicion)
         if claim.accuser != self.me.record.node_id:

@@ -16,7 +16,7 @@ Datagrams are MessagePack arrays whose first item is the tag:
     Gossip                            claims only
     WrongTarget                       response to a ping addressed to another node
     IdentityConflict                  two processes share an identity; the newer one stops
-    JoinRequest -> JoinAnswer | JoinRefusal     small and stateless; PushPull transfers the full state
+    JoinRequest -> JoinResponse | JoinRejection     small and stateless; PushPull transfers the full state
 
 Probe datagrams piggyback as many claims as fit in `updates` (SWIM §4.1).
 """
@@ -235,7 +235,7 @@ class IdentityHolder(msgspec.Struct, array_like=True, frozen=True):
     started: Count
 
 
-class JoinAnswer(msgspec.Struct, array_like=True, frozen=True, tag=22):
+class JoinResponse(msgspec.Struct, array_like=True, frozen=True, tag=22):
     """An accepted join: the mesh id, the responder's record and any current `holder` of the joiner's identity.
 
     `clock_ms` is the responder's Unix time, for detecting clock skew; 0 if not reported.
@@ -248,7 +248,7 @@ class JoinAnswer(msgspec.Struct, array_like=True, frozen=True, tag=22):
     clock_ms: int = 0
 
 
-class JoinRefusal(msgspec.Struct, array_like=True, frozen=True, tag=23):
+class JoinRejection(msgspec.Struct, array_like=True, frozen=True, tag=23):
     """A rejected join. `retry` is set if the responder, `node_id`, is still joining itself."""
 
     nonce: bytes
@@ -258,7 +258,7 @@ class JoinRefusal(msgspec.Struct, array_like=True, frozen=True, tag=23):
 
 
 Message: TypeAlias = Ping | Ack | PingRequest | Nack | Gossip | WrongTarget | IdentityConflict | QueryResponse
-JoinMessage: TypeAlias = JoinRequest | JoinAnswer | JoinRefusal
+JoinMessage: TypeAlias = JoinRequest | JoinResponse | JoinRejection
 Datagram: TypeAlias = Message | JoinMessage
 
 
@@ -299,7 +299,7 @@ class PushPull(Request[Exchange], array_like=True, frozen=True):
     exchange: Exchange
 
 
-class Reach(Request[Ack], array_like=True, frozen=True):
+class ChannelPing(Request[Ack], array_like=True, frozen=True):
     """A ping on the coordination channel, for networks that lose or block datagrams."""
 
     command: ClassVar[str] = "mesh.membership.reach"

@@ -16,8 +16,8 @@ class RoundTrips:
     Acks that arrive after the probe timeout are ignored: they indicate a stalled process, not network latency.
     """
 
-    def __init__(self, patience_s: float) -> None:
-        self._timeout_s = patience_s
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
         self._sent: dict[int, tuple[str, float]] = {}
         self._seconds: dict[str, float] = {}
 

@@ -36,15 +36,15 @@ from meshnode.cluster.membership.join import Refused, SeedJoiner, answer_join, d
 from meshnode.cluster.membership.messages import (
     Ack,
     Alive,
+    ChannelPing,
     Exchange,
     IdentityHolder,
-    JoinAnswer,
-    JoinRefusal,
+    JoinRejection,
     JoinRequest,
+    JoinResponse,
     Message,
     Ping,
     PushPull,
-    Reach,
     Record,
     check_size,
     decode_datagram,
@@ -310,13 +310,13 @@ class Membership:
         self._run(effects)
         return answer
 
-    def answer_reach(self, message: Reach, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
+    def answer_reach(self, message: ChannelPing, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
         """Answer a ping that came over the coordination channel."""
         return self._swim.reached(message.ping)
 
     def responders(self) -> dict[type[Request[Any]], Callable[[Any, Caller], Any]]:
         """Return the request handlers for the coordination channel."""
-        return {PushPull: self.answer_push_pull, Reach: self.answer_reach}
+        return {PushPull: self.answer_push_pull, ChannelPing: self.answer_reach}
 
     def tick(self) -> list[Effect]:
         """Advance the core by the elapsed time. The driver calls this when a timer is due."""
@@ -364,7 +364,7 @@ class Membership:
         if not self._closed:
             self._driver.run(effects)
             if self._ticks is not None:
-                self._driver.hurry(self._ticks.end(self._swim.rest()))
+                self._driver.expedite(self._ticks.end(self._swim.rest()))
 
     def _perform(self, effect: Effect) -> None:
         match effect:
@@ -419,7 +419,7 @@ class Membership:
                 await self._exchange(peer, message, mesh_id)
                 return
             timeout_s = self._settings.probe_interval_ticks * self._settings.tick_s
-            ack = await self._request(peer, Reach(message), timeout_s=timeout_s)
+            ack = await self._request(peer, ChannelPing(message), timeout_s=timeout_s)
             self._run(self._current_core().step(ack, ""))
         except MeshError as error:
             # No retry needed: the probe times out, and the next exchange picks another peer.
@@ -462,7 +462,7 @@ class Membership:
         match message:
             case JoinRequest():
                 self._answer_join(message, source, len(datagram))
-            case JoinAnswer() | JoinRefusal():
+            case JoinResponse() | JoinRejection():
                 if self._joining is not None:
                     self._joining.on_response(message)
             case _:
@@ -478,7 +478,7 @@ class Membership:
 
     # Sending and handling join requests.
 
-    def _seal_join(self, message: JoinRequest | JoinAnswer | JoinRefusal, address: str = "") -> bytes:
+    def _seal_join(self, message: JoinRequest | JoinResponse | JoinRejection, address: str = "") -> bytes:
         return self._envelope.seal(encode(message), None, address=address)
 
     def _answer_join(self, request: JoinRequest, source: str, length: int) -> None:
@@ -486,14 +486,14 @@ class Membership:
             return
         answer = answer_join(request, self._swim, self.mesh_id if self._joined else None)
         datagram = self._seal_join(answer, source)
-        if isinstance(answer, JoinAnswer) and len(datagram) > length:
+        if isinstance(answer, JoinResponse) and len(datagram) > length:
             datagram = self._seal_join(msgspec.structs.replace(answer, holder=None), source)
         if len(datagram) > length:
             self._transport.counters["dropped_unpadded_join"] += 1
             return
         self._transport.send(source, datagram)
 
-    async def _enter(self, answer: JoinAnswer) -> None:
+    async def _enter(self, answer: JoinResponse) -> None:
         seed = read_answer(answer, self.mesh_id)
         before, self.mesh_id = self.mesh_id, answer.mesh_id
         try:

@@ -213,7 +213,7 @@ class Swim:
                 prober.on_nack(message)
             case WrongTarget():
                 self._learn(message.updates)
-                prober.on_stranger(message.sequence, source)
+                prober.on_unknown_sender(message.sequence, source)
             case IdentityConflict():
                 if message.address != self.me.address:
                     prober.identify(IdentityHolder(message.name, message.address, message.started), joining=False)

@@ -16,7 +16,7 @@ There are three kinds of key:
                    four channels use it for mutual authentication and forward secrecy (CurveZMQ, RFC 26).
 
 First connection. Gossip may not have delivered a joiner's CURVE key yet, so before connecting a node sends the peer its
-signed record in an encrypted datagram (a "knock"). If that is late or lost, the handshake waits briefly
+signed record in an encrypted datagram (an introduction). If that is late or lost, the handshake waits briefly
 (`channels.security`) and the next attempt resends it. The record is verified exactly like gossip, and nothing is
 accepted provisionally. Outsiders cannot start a handshake, since CURVE needs the server's key, which appears only in
 encrypted records.

@@ -15,7 +15,7 @@ from meshnode.cluster.membership.messages import Record
 from meshnode.mesh import Member
 
 HANDSHAKE_WAIT_S = 1.0  # how long a handshake waits for the record containing its key
-_KNOCK_AGAIN_S = 0.2
+_REINTRODUCE_S = 0.2
 
 
 class PeerAllowlist:
@@ -29,22 +29,26 @@ class PeerAllowlist:
         self._by_member: dict[str, bytes] = {}
         self._channels: Channels | None = None
         self._record: Callable[[str], Record | None] = lambda _: None
-        self._knock: Callable[[str], None] = lambda _: None
-        self._knocked: dict[str, float] = {}
+        self._send_introduction: Callable[[str], None] = lambda _: None
+        self._introduced_at: dict[str, float] = {}
         self.security = Security(
             public_key=self.public_key,
             secret_key=secret_key,
             allowed=self._keys.get,
-            patience_s=HANDSHAKE_WAIT_S,
+            key_wait_s=HANDSHAKE_WAIT_S,
             belongs=self._by_member.__contains__,
-            knock=self._knock_soon,
+            send_introduction=self._introduce_soon,
         )
 
     def attach(
-        self, channels: Channels, record: Callable[[str], Record | None], knock: Callable[[str], None], me: Member
+        self,
+        channels: Channels,
+        record: Callable[[str], Record | None],
+        send_introduction: Callable[[str], None],
+        me: Member,
     ) -> None:
         """Attach to the channels and the membership callbacks, and allow this node's own key."""
-        self._channels, self._record, self._knock = channels, record, knock
+        self._channels, self._record, self._send_introduction = channels, record, send_introduction
         self._allow(me.node_id, self.public_key)
 
     def introduce(self, member: Member) -> None:
@@ -88,13 +92,13 @@ class PeerAllowlist:
         if self._channels is not None:
             self._channels.drop_peer(node_id)
 
-    def _knock_soon(self, peer: str) -> None:
+    def _introduce_soon(self, peer: str) -> None:
         # The four channels connect together, so one announcement suffices. Defer it, as the transport is busy.
         loop = asyncio.get_running_loop()
         now = loop.time()
-        if now - self._knocked.get(peer, -1.0) < _KNOCK_AGAIN_S:
+        if now - self._introduced_at.get(peer, -1.0) < _REINTRODUCE_S:
             return
-        if len(self._knocked) > 4096:
-            self._knocked.clear()
-        self._knocked[peer] = now
-        loop.call_soon(self._knock, peer)
+        if len(self._introduced_at) > 4096:
+            self._introduced_at.clear()
+        self._introduced_at[peer] = now
+        loop.call_soon(self._send_introduction, peer)

@@ -31,7 +31,7 @@ class Driver(Generic[E]):
     `failed`, because a core with skipped effects cannot be trusted.
 
     rest: called after each tick; returns how many ticks the core can sleep. Such a core must track elapsed time itself.
-    Call `hurry` to wake it earlier.
+    Call `expedite` to wake it earlier.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Driver(Generic[E]):
         loop = asyncio.get_running_loop()
         self._arm(loop, loop.time() + self._tick_s)
 
-    def hurry(self, when: float | None = None) -> None:
+    def expedite(self, when: float | None = None) -> None:
         """Schedule the next tick no later than the loop time `when`, by default one interval from now."""
         if not self._stopped and self._timer is not None:
             loop = asyncio.get_running_loop()

@@ -17,7 +17,7 @@ class Supervisor:
 
     A crashed task restarts after `backoff_s`, doubling up to `backoff_max_s`. After `max_crashes` consecutive crashes,
     `gave_up(name, error)` is called instead. Running for `healthy_s` seconds resets the count.
-    `patience_s`: how long a cancelled task may take to clean up before it is cancelled again.
+    `cancel_timeout_s`: how long a cancelled task may take to clean up before it is cancelled again.
     """
 
     def __init__(
@@ -28,14 +28,14 @@ class Supervisor:
         backoff_max_s: float = 5.0,
         max_crashes: int = 8,
         healthy_s: float = 30.0,
-        patience_s: float = 5.0,
+        cancel_timeout_s: float = 5.0,
     ) -> None:
         self._gave_up = gave_up
         self._backoff_s = backoff_s
         self._backoff_max_s = backoff_max_s
         self._max_crashes = max_crashes
         self._healthy_s = healthy_s
-        self._cancel_timeout_s = patience_s
+        self._cancel_timeout_s = cancel_timeout_s
         self._tasks: dict[asyncio.Task[None], str] = {}
 
     def start(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:

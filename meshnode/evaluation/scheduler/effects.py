@@ -42,7 +42,7 @@ class Fail(msgspec.Struct, frozen=True):
 
 
 class Starved(msgspec.Struct, frozen=True):
-    """No node accepted work for `patience_ticks`. `reason` is the last failure.
+    """No node accepted work for `starvation_ticks`. `reason` is the last failure.
 
     hopeless: waiting cannot help, because every node reported that it cannot run the program.
     """

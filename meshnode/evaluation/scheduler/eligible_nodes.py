@@ -14,10 +14,10 @@ from meshnode.errors import (
 from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.evaluation.scheduler.plan import Failure
 from meshnode.mesh import Member
-from meshnode.recovery import Category, Helps, category_of_name
+from meshnode.recovery import Category, RetryCondition, category_of_name
 
 #: Initial backoff by retry hint. 0 means retry only on another node.
-PAUSES_S = {Helps.ELSEWHERE: 0.0, Helps.LATER: 0.5, Helps.AT_ONCE: 0.02}
+PAUSES_S = {RetryCondition.ELSEWHERE: 0.0, RetryCondition.LATER: 0.5, RetryCondition.AT_ONCE: 0.02}
 
 
 #: Failure by error category. Any other category means that the call ran and broke.

@@ -22,7 +22,7 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.plan import Failure, Plan
 from meshnode.mesh import Mesh
 
-WAY_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
+REPLY_GRACE_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
 
 #: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
 SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
@@ -171,7 +171,7 @@ class PlanExecutor:
     def _send(self, send: Send) -> None:
         task = self._owner.task(send)
         # Allow twice the timeout, because the task may be queued behind another.
-        within_s = 2 * task.timeout_s + WAY_S
+        within_s = 2 * task.timeout_s + REPLY_GRACE_S
         try:
             request = (
                 self._request(send.node, task, within_s) if self._pace is None else self._paced(send, task, within_s)

@@ -16,13 +16,13 @@ from meshnode.mesh import Member, MemberChange, Mesh
 Distributed: TypeAlias = Literal["auto"] | bool
 
 REFRESH_EVERY_S = 1.0  # polls for load changes and removed members
-PATIENCE_S = 30.0  # how long an evaluation waits for a node to come back
-AUTO_PATIENCE_S = 1.0  # how long "auto" waits before running locally, or for a first peer
+STARVATION_TIMEOUT_S = 30.0  # how long an evaluation waits for a node to come back
+AUTO_STARVATION_TIMEOUT_S = 1.0  # how long "auto" waits before running locally, or for a first peer
 
 
 def starvation_timeout_s(distributed: Distributed) -> float:
     """Return how long the plan may go without a usable node before reporting starvation."""
-    return AUTO_PATIENCE_S if distributed == "auto" else PATIENCE_S
+    return AUTO_STARVATION_TIMEOUT_S if distributed == "auto" else STARVATION_TIMEOUT_S
 
 
 class NodeTracker:
@@ -114,16 +114,18 @@ class NodeTracker:
             if self._distributed != "auto" or self._plan.nodes != {self._me.node_id}:
                 return starved.reason
             # This process cannot run it. Wait for peers to return, or briefly for a first one.
-            if starving_s < (PATIENCE_S if self.mode == "distributed" else AUTO_PATIENCE_S):
+            if starving_s < (STARVATION_TIMEOUT_S if self.mode == "distributed" else AUTO_STARVATION_TIMEOUT_S):
                 return None
             others = [member for member in self._mesh.members() if member.node_id != self._me.node_id]
             is_alone = not any(member.state == "alive" and member.role == "node" for member in others)
             if is_alone:
                 return starved.reason  # the name, program or state is at fault
             return type(starved.reason)(f"{why_none(others, self._program, self._tags)}; and here: {starved.reason}")
-        if self._distributed == "auto" and starving_s < PATIENCE_S:
+        if self._distributed == "auto" and starving_s < STARVATION_TIMEOUT_S:
             return None
-        return Unreachable(f"no node could be given work for {PATIENCE_S:.0f} s; last error: {starved.reason}")
+        return Unreachable(
+            f"no node could be given work for {STARVATION_TIMEOUT_S:.0f} s; last error: {starved.reason}"
+        )
 
     def _use_this_process(self) -> None:
         self.uses_this_process = True

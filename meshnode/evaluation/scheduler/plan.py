@@ -68,7 +68,7 @@ class SchedulerLimits:
     tick_s: float = 0.02
     max_attempts: int = 3
     max_losses: int = 10
-    patience_ticks: int = 50
+    starvation_ticks: int = 50
     hedge_factor: float = 2.0
     hedge_share: float = 0.05
     hedge_least_ticks: int = 5
@@ -449,7 +449,7 @@ class Plan:
         # Waiting only helps if a node may recover: one that is suspect or in backoff.
         refusals = [node.incapable for node in self._nodes.values() if node.incapable is not None]
         hopeless = bool(refusals) and len(refusals) == len(self._nodes)
-        if self._now - self._idle_since < self._limits.patience_ticks and not hopeless:
+        if self._now - self._idle_since < self._limits.starvation_ticks and not hopeless:
             return []
         self._idle_since = self._now
         return [Starved(refusals[0] if hopeless else self._reason, hopeless)]

@@ -47,7 +47,7 @@ Classes: TypeAlias = Mapping[str, Any]
 Signatures: TypeAlias = Callable[[Any], Any]
 
 
-class NotCarried(Exception):
+class NotSerializable(Exception):
     """A value is not serializable, so the call must run locally. placed: whether the message includes its path."""
 
     def __init__(self, what: str, *, placed: bool = False) -> None:
@@ -85,7 +85,7 @@ def encode(
 ) -> Any:
     """Encode a value as plain data. `predictor_of` maps a signature to its predictor; `name` is for errors.
 
-    Raises NotCarried with the type and path of an unserializable value.
+    Raises NotSerializable with the type and path of an unserializable value.
     """
     return _Encoder(classes, predictor_of, json, name, None).encode(value, 0)
 
@@ -119,18 +119,18 @@ class _Encoder:
             return value
         try:
             return self._encode(value, kind, depth)
-        except NotCarried as error:
+        except NotSerializable as error:
             if error.placed:
                 raise
             where = "".join(self._path).lstrip(".")
             if self._absent is None:
-                raise NotCarried(f"{error} ({where})" if where else str(error), placed=True) from None
+                raise NotSerializable(f"{error} ({where})" if where else str(error), placed=True) from None
             self._absent.append(f"{error} ({where})")
             return {TAG: "absent", "type": kind.__qualname__, "where": where}
 
     def _encode(self, value: Any, kind: type, depth: int) -> Any:
         if depth > MAX_DEPTH:
-            raise NotCarried(f"a value nested deeper than {MAX_DEPTH}")
+            raise NotSerializable(f"a value nested deeper than {MAX_DEPTH}")
         if kind is dict:
             return self._dict(value, depth)
         if kind is list:
@@ -141,7 +141,7 @@ class _Encoder:
             return {TAG: "example", "fields": self._dict(fields_of(value), depth), "inputs": _inputs_of(value)}
         if kind is dspy.Tool:
             if (own := self._classes.get(TOOL + value.name)) is None or not _is_same_tool(own, value):
-                raise NotCarried(f"the tool {value.name!r}")
+                raise NotSerializable(f"the tool {value.name!r}")
             return {TAG: "tool", "name": value.name}
         name = _name(kind)
         if self._classes.get(name) is kind:
@@ -160,7 +160,7 @@ class _Encoder:
             return self._plain(value)
         # Arguments must be reconstructible on the node; replies are decoded on a best-effort basis.
         if self._absent is None and user_types.is_data(kind) and user_types.find(taken[0]) is not kind:
-            raise NotCarried(f"a {kind.__qualname__}, which neither the program's signatures nor its modules have")
+            raise NotSerializable(f"a {kind.__qualname__}, which neither the program's signatures nor its modules have")
         return {TAG: "object", "class": taken[0], "held": self.encode(taken[1], depth + 1)}
 
     def _plain(self, value: Any) -> Any:
@@ -168,9 +168,9 @@ class _Encoder:
         try:
             packed = pack(value)
             if type(unpack(packed)) is not type(value):
-                raise NotCarried(f"a {type(value).__name__}")
+                raise NotSerializable(f"a {type(value).__name__}")
         except InvalidInput:
-            raise NotCarried(f"a {type(value).__name__}") from None
+            raise NotSerializable(f"a {type(value).__name__}") from None
         return {TAG: "packed", "bytes": base64.b64encode(packed).decode()} if self._json else value
 
     def _item(self, key: Any, item: Any, depth: int) -> Any:

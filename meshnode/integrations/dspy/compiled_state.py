@@ -10,7 +10,7 @@ import structlog
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, state
-from meshnode.integrations.dspy.codec import NotCarried
+from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.structure import classes_of
 
 log = structlog.get_logger("meshnode.dspy")
@@ -20,7 +20,7 @@ def state_of(module: Any) -> bytes:
     """Serialize a program's state for nodes. Raises InvalidInput if it is not serializable."""
     try:
         return state.dump(module, classes_of(module))
-    except NotCarried as error:
+    except NotSerializable as error:
         raise InvalidInput(f"cannot send the program's state: {error} is not serializable") from None
 
 
@@ -33,7 +33,7 @@ def give_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
     rest, shown, _ = demos.take(data)
     try:
         state.apply(rest, module, classes, models)
-    except NotCarried as error:
+    except NotSerializable as error:
         raise InvalidInput(f"cannot apply the state: {error} is not available here") from None
     if shown is not None:
         demos.show(module, shown, classes)

@@ -22,7 +22,7 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation import metrics
 from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
 from meshnode.integrations.dspy import state
-from meshnode.integrations.dspy.codec import NotCarried
+from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.demos import show
 from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.proxy import local, program_of
@@ -98,7 +98,7 @@ class DemoConsensus(Teleprompter):
             pack(examples)
             if not any(can_run(member, name, {}) for member in self._mesh.members()):
                 raise why_none(self._mesh.members(), name, {})
-        except NotCarried as error:
+        except NotSerializable as error:
             return self._select_locally(program, examples, f"{error} is not serializable")
         except MeshError as error:
             return self._select_locally(program, examples, str(error))

@@ -24,7 +24,7 @@ import msgspec
 from meshnode.errors import InvalidInput
 from meshnode.evaluation import metrics
 from meshnode.integrations.dspy import internals
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
 
@@ -81,7 +81,7 @@ def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
         predictor.demos = [*shown[name], *plain]
 
 
-class Bootstrapping:
+class BootstrappedProgram:
     """A program that is bootstrapped when it is called.
 
     `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps}`, or `{BOOTSTRAPPED: None}`.
@@ -155,7 +155,7 @@ def _encode_value(value: Any, classes: Classes) -> Any:
         return value
     try:
         return _CODED + json.dumps(encode(value, classes, json=True))
-    except NotCarried as error:
+    except NotSerializable as error:
         raise InvalidInput(f"a demo holds {error}, which is not serializable") from None
 
 

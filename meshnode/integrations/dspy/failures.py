@@ -22,9 +22,9 @@ import dspy
 
 from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import InvalidInput, RemoteError
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors, submodules
-from meshnode.recovery import Helps, category_of
+from meshnode.recovery import RetryCondition, category_of
 
 _CHARACTERS = 20_000
 _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
@@ -32,7 +32,7 @@ _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
 
 def is_host_specific(error: BaseException) -> bool:
     """Return whether another host might succeed, as after a missing API key or a rate limit."""
-    lacking = isinstance(error, dspy.LMError) and category_of(error).helps is not Helps.NEVER
+    lacking = isinstance(error, dspy.LMError) and category_of(error).helps is not RetryCondition.NEVER
     return lacking or "No LM is loaded" in str(error)
 
 
@@ -145,6 +145,6 @@ def _try_encode(value: Any, classes: Classes) -> list[Any] | None:
     """The value, serialized and redacted, in a list; None if it cannot be serialized."""
     try:
         encoded = encode(dict(value) if isinstance(value, MappingProxyType) else value, classes)
-    except NotCarried:
+    except NotSerializable:
         return None
     return [current_redaction().data(encoded)]

@@ -25,7 +25,7 @@ from meshnode.mesh import Mesh
 
 REFRESH_EVERY_S = 0.2
 #: Model calls take seconds, so never hedge before half a second.
-LIMITS = SchedulerLimits(hedge_least_ticks=25, max_losses=4, patience_ticks=150, remember_lost=False)
+LIMITS = SchedulerLimits(hedge_least_ticks=25, max_losses=4, starvation_ticks=150, remember_lost=False)
 #: No hedging for programs with tools, whose side effects would be repeated.
 NO_HEDGING = replace(LIMITS, hedge_factor=0.0)
 
@@ -45,7 +45,7 @@ def failed_endpoint(reply: TaskReply) -> str | None:
 class _Forward:
     example: bytes
     state: bytes
-    asking: TaskContext
+    caller_context: TaskContext
     outcome: asyncio.Future[TaskReply]
     reply: TaskReply | None = None
 
@@ -85,10 +85,10 @@ class ForwardScheduler:
         if not self._plan.nodes:
             others = [member for member in self._mesh.members() if member.node_id != self._mesh.me.node_id]
             raise why_none(others, self._program, {})
-        asking = TaskContext()
-        await asking.ready()
+        caller_context = TaskContext()
+        await caller_context.ready()
         number = next(self._numbers)
-        forward = self._forwards[number] = _Forward(example, state, asking, loop.create_future())
+        forward = self._forwards[number] = _Forward(example, state, caller_context, loop.create_future())
         if self._clock is None:
             self._clock = loop.call_later(self._limits.tick_s, self._tick)
         try:
@@ -126,7 +126,7 @@ class ForwardScheduler:
             state=forward.state,
             timeout_s=self._timeout_s,
             attempt=send.attempt,
-            **forward.asking.task_fields(),
+            **forward.caller_context.task_fields(),
         )
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:

@@ -32,7 +32,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.integrations.dspy import failures, lm_serialization, program_attributes, state
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.forward_scheduler import NO_HEDGING, ForwardScheduler
 from meshnode.integrations.dspy.journal import ForwardJournal, key_of
 from meshnode.integrations.dspy.settings import describe as describe_settings
@@ -82,7 +82,7 @@ class Link:
         self._submit = submit
         self._timeout_s = timeout_s
         self._forwards: dict[str, ForwardScheduler] = {}
-        self._built: dict[str, Known] = {}
+        self._built: dict[str, ProgramBaseline] = {}
         self._models: list[Any] | None = None
         self._lock = threading.Lock()
         self._warnings: set[str] = set()
@@ -103,8 +103,8 @@ class Link:
         if not isinstance(made, dspy.Module):
             raise AppError(f"program {name!r} is a {type(made).__name__}, not a dspy.Module; use mesh.evaluate for it")
         look_for_types(self._app)
-        built = Built(made, home=builder.__module__)
-        self._built[name] = Known(digest(made), plain_attributes(made), built)
+        built = Built(made, package=builder.__module__)
+        self._built[name] = ProgramBaseline(digest(made), plain_attributes(made), built)
         return built.fresh()  # a copy, so that changes can be detected against the original
 
     def fits(self, name: str, module: Any) -> bool:
@@ -147,13 +147,13 @@ class Link:
         try:
             settings = dspy.settings
             if settings.send_stream is not None or settings.stream_listeners:
-                raise NotCarried("a response or status stream")
+                raise NotSerializable("a response or status stream")
             if settings.rm is not None:
                 raise Changed("a retriever (dspy.settings.rm) is not serializable")
             if digest(module) != self._built[name].digest:
                 raise Changed("the fields of its signatures were changed since it was built")
             if handler := wish_to_see_inside(module):
-                raise NotCarried(f"the callback {handler}")
+                raise NotSerializable(f"the callback {handler}")
             check_privileged(module, kwargs)
             classes = classes_of(module)
             more = self._changes(name, module, classes)
@@ -175,7 +175,7 @@ class Link:
         except Changed as error:
             self.counts["changed"] += 1
             self._warn_once(f"{name} runs here: {error}", once=f"{name} changed")
-        except NotCarried as error:
+        except NotSerializable as error:
             self._warn_once(f"{name} runs here: {error} is not serializable")
         except MeshError as error:
             self._warn_once(f"{name} runs here: {error}")
@@ -187,7 +187,7 @@ class Link:
         try:
             if own := describe_settings(classes):
                 more["own"] = own
-        except NotCarried as error:
+        except NotSerializable as error:
             raise Changed(f"{error} is not serializable") from None
         if changes := program_attributes.changed_since_built(self._built[name].program, module):
             if self._app is None or keeps_of(self._app, name) != "caller":
@@ -374,7 +374,7 @@ class Changed(Exception):
     """The call must run locally, because the caller made a change that cannot be sent to a node."""
 
 
-class Known:
+class ProgramBaseline:
     """A program as it was built, with its structure digest and scalar attributes."""
 
     __slots__ = ("attributes", "digest", "program")
@@ -493,3 +493,7 @@ class _NullHistory:
 
 
 _NULL_HISTORY = _NullHistory()
+
+
+# The name in earlier releases.
+Known = ProgramBaseline

@@ -13,7 +13,7 @@ import dspy
 
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy.codec import NotCarried
+from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy_provider import PREFIX, is_registered
 
 #: The allowlist of settings that affect a response.
@@ -31,19 +31,19 @@ _ADAPTERS = {kind.__name__: kind for kind in (dspy.ChatAdapter, dspy.JSONAdapter
 
 
 def describe(lm: Any) -> dict[str, Any] | None:
-    """Serialize a model, or None. Raises NotCarried if another process could not rebuild it."""
+    """Serialize a model, or None. Raises NotSerializable if another process could not rebuild it."""
     if lm is None:
         return None
     if type(lm) is not dspy.LM or not isinstance(lm.engine, str):
-        raise NotCarried(f"a custom language model, {type(lm).__name__},")
+        raise NotSerializable(f"a custom language model, {type(lm).__name__},")
     kwargs = {name: value for name, value in lm.kwargs.items() if name not in CONNECTION and value is not None}
     if unknown := sorted(kwargs.keys() - SAMPLING):
-        raise NotCarried(f"a language model with {', '.join(unknown)}")
+        raise NotSerializable(f"a language model with {', '.join(unknown)}")
     return {"model": lm.model, "type": lm.model_type, "cache": bool(lm.cache), "kwargs": kwargs}
 
 
 def make(description: Any, known: Iterable[Any]) -> Any:
-    """Rebuild a model from a known one of the same name. Raises InvalidInput, or NotCarried if there is none."""
+    """Rebuild a model from a known one of the same name. Raises InvalidInput, or NotSerializable if there is none."""
     if type(description) is not dict or description.keys() != {"model", "type", "cache", "kwargs"}:
         raise InvalidInput("a language model description must have model, type, cache and kwargs")
     wanted = check_sampling(description["kwargs"])
@@ -55,7 +55,7 @@ def make(description: Any, known: Iterable[Any]) -> Any:
             return made
     if str(description["model"]).startswith(PREFIX) and description["type"] in _CHAT_TYPES and is_registered():
         return dspy.LM(description["model"], cache=bool(description["cache"]), num_retries=0, **wanted)
-    raise NotCarried(f"the language model {str(description['model'])[:80]!r}")
+    raise NotSerializable(f"the language model {str(description['model'])[:80]!r}")
 
 
 def _same_kind(one: Any, other: Any) -> bool:
@@ -76,12 +76,12 @@ def check_sampling(kwargs: Any) -> dict[str, Any]:
 
 
 def describe_adapter(adapter: Any) -> str | None:
-    """Return an adapter's name, or None for the default. Raises NotCarried for a custom adapter."""
+    """Return an adapter's name, or None for the default. Raises NotSerializable for a custom adapter."""
     if adapter is None:
         return None
     kind = _ADAPTERS.get(type(adapter).__name__)
     if kind is not type(adapter) or _settings(adapter) != _settings(kind()):
-        raise NotCarried(f"a custom adapter, {type(adapter).__name__},")
+        raise NotSerializable(f"a custom adapter, {type(adapter).__name__},")
     return type(adapter).__name__
 
 

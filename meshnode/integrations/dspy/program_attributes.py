@@ -16,7 +16,7 @@ from typing import Any
 import dspy
 
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.programs.isolation.program_copies import copied_also
 from meshnode.programs.isolation.state_diff import GONE, differences, name_of, operation_for, put
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
@@ -36,7 +36,7 @@ def changed_since_built(built: Any, module: Any) -> list[Any]:
     try:
         found = list(differences(built, module, _hidden_from_callers))
     except RuntimeError as error:  # such as "dictionary changed size during iteration"
-        raise NotCarried(f"a program being modified by another thread ({error})") from None
+        raise NotSerializable(f"a program being modified by another thread ({error})") from None
     # An instance-level forward, as GEPA sets, has already run locally and is our caller.
     return [change for change in found if change[0] not in _WRAPPED]
 
@@ -61,7 +61,7 @@ def as_data(changes: Iterable[Any], classes: Classes) -> tuple[list[Any], list[s
             steps = [[kind, encode(step, classes)] for kind, step in path]
             verb, *values = operation_for(was, now)
             encoded.append([steps, [verb, *(encode(value, classes, name=name_of(path)) for value in values)]])
-        except NotCarried as error:
+        except NotSerializable as error:
             absent.append(str(error))
         except RuntimeError as error:  # as above
             absent.append(f"`{name_of(path)}` ({error})")

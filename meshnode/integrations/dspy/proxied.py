@@ -19,8 +19,8 @@ import meshnode
 from meshnode.core.config.node import Config
 from meshnode.core.serialization import pack, unpack
 from meshnode.integrations.dspy import lm_serialization, state, worker
-from meshnode.integrations.dspy.codec import NotCarried
-from meshnode.integrations.dspy.link import Known, Link
+from meshnode.integrations.dspy.codec import NotSerializable
+from meshnode.integrations.dspy.link import Link, ProgramBaseline
 from meshnode.integrations.dspy.proxy import is_remote, local, proxied
 from meshnode.integrations.dspy.structure import digest, plain_attributes
 from meshnode.integrations.dspy.worker import CALL, ServedProgram
@@ -89,7 +89,7 @@ class Proxying:
         def described(lm: Any) -> Any:
             try:
                 return describe(lm)
-            except NotCarried:
+            except NotSerializable:
                 name = f"{BY_REFERENCE_PREFIX}{id(lm)}"
                 self._models[name] = lm
                 return {"model": name, "type": "chat", "cache": False, "kwargs": {}}
@@ -110,7 +110,7 @@ class _LoopLink(Link):
         super().__init__(node.mesh, None, client._submit, timeout_s=node.config.task_timeout_s)
 
     def know(self, name: str, module: Any) -> None:
-        self._built[name] = Known(digest(module), plain_attributes(module), Built(module))
+        self._built[name] = ProgramBaseline(digest(module), plain_attributes(module), Built(module))
 
     async def _request(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
         inputs = {CALL: unpack(example)[CALL], "name": name, "state": state_data}

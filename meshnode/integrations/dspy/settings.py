@@ -11,7 +11,7 @@ from typing import Any
 import dspy
 
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 
 #: Built-in settings that are sent separately, returned after the call, or only relevant to the caller.
 _HANDLED_ELSEWHERE = frozenset({
@@ -26,14 +26,14 @@ _FORBIDDEN = "interpreter_factory"
 
 
 def describe(classes: Classes) -> dict[str, Any]:
-    """Serialize the current settings that a node needs. Raises NotCarried if one is not serializable."""
+    """Serialize the current settings that a node needs. Raises NotSerializable if one is not serializable."""
     encoded = {}
     for name, value in dspy.settings.copy().items():
         if name in _HANDLED_ELSEWHERE or name.startswith("_") or (name in _DEFAULTS and value == _DEFAULTS[name]):
             continue
         if name == _FORBIDDEN:
             if value is not None:
-                raise NotCarried(f"the setting {name}")
+                raise NotSerializable(f"the setting {name}")
             continue
         encoded[name] = encode(value, classes, name=f"the setting {name}")
     return encoded

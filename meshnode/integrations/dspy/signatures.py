@@ -16,7 +16,7 @@ from typing import Any, Literal, Union, get_args, get_origin
 import dspy
 
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy.codec import Classes, NotCarried
+from meshnode.integrations.dspy.codec import Classes, NotSerializable
 
 _TYPES: dict[str, Any] = {kind.__name__: kind for kind in (str, int, float, bool, list, dict, tuple, set, bytes)}
 _TYPES |= {"Any": Any, "None": type(None)}
@@ -28,7 +28,7 @@ MAX_DEPTH = 10
 
 
 def signature_as_data(signature: Any, classes: Classes = _NO_CLASSES) -> dict[str, Any]:
-    """Serialize a signature. Raises NotCarried if a field's type is neither built in nor in `classes`."""
+    """Serialize a signature. Raises NotSerializable if a field's type is neither built in nor in `classes`."""
     return _as_data(signature, lambda kind: _type_as_data(kind, classes))
 
 
@@ -38,7 +38,7 @@ def signature_as_data_lossy(signature: Any, classes: Classes) -> dict[str, Any]:
     def described(kind: Any) -> Any:
         try:
             return _type_as_data(kind, classes)
-        except NotCarried:
+        except NotSerializable:
             return "Any"
 
     return _as_data(signature, described)
@@ -87,7 +87,7 @@ def _type_as_data(kind: Any, classes: Classes) -> Any:
     own = getattr(kind, "__qualname__", "")
     if own and classes.get(own) is kind:
         return ["class", own]
-    raise NotCarried(f"the trace of a predictor created at run time, with type {kind},")
+    raise NotSerializable(f"the trace of a predictor created at run time, with type {kind},")
 
 
 def _type_from_data(data: Any, classes: Classes, depth: int) -> Any:

@@ -35,7 +35,7 @@ _LM_OF_DSPY = frozenset({"_dspy_lm_class", "model", "model_type", "cache", "num_
 
 
 def dump(module: Any, classes: Classes) -> bytes:
-    """Serialize a program's state. Raises NotCarried (not serializable) or InvalidInput (too large)."""
+    """Serialize a program's state. Raises NotSerializable (not serializable) or InvalidInput (too large)."""
     state: dict[str, Any] = {"structure": digest(module)}
     for name, predictor in named_predictors(module).items():
         state[name] = {

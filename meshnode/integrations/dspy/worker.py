@@ -23,7 +23,7 @@ from meshnode.core.user_types import look_in
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, failures, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode_lossy
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode_lossy
 from meshnode.integrations.dspy.internals import UsageTracker
 from meshnode.integrations.dspy.lm_serialization import as_models, check_sampling, make, make_adapter
 from meshnode.integrations.dspy.settings import read as read_settings
@@ -43,7 +43,7 @@ _OPTIONAL_KEYS = {"held", "own"}  # caller-owned attributes; user-defined DSPy s
 _MAX_TEXT_CHARS = 200_000  # maximum characters per string in the LM history
 
 
-copied_also(demos.Bootstrapping)
+copied_also(demos.BootstrappedProgram)
 
 
 class ServedProgram:
@@ -55,7 +55,7 @@ class ServedProgram:
         models: list[Any],
         metrics: Mapping[str, Callable[..., Any]] = {},
         *,
-        home: str = "",
+        package: str = "",
         keeps: str = "nothing",
     ) -> None:
         for predictor in named_predictors(module).values():
@@ -64,7 +64,7 @@ class ServedProgram:
         self._models = models
         self._metrics = metrics
         self._keeps = keeps
-        self._take(Built(module, home=home))
+        self._take(Built(module, package=package))
 
     def _take(self, built: Built) -> None:
         self._built = built
@@ -78,7 +78,7 @@ class ServedProgram:
         def change(module: Any) -> None:
             try:
                 state.apply(data, module, self._classes, self._known_models())
-            except NotCarried as error:
+            except NotSerializable as error:
                 raise InvalidInput(f"cannot apply the state: {error} is not available here") from None
             for predictor in named_predictors(module).values():
                 if predictor.lm is not None:
@@ -91,7 +91,7 @@ class ServedProgram:
         if wanted is None:
             return served
         plain = served._inputs_of, served._minimal_context
-        whole = demos.Bootstrapping(served._module, wanted, self._metrics, *plain, self._classes)
+        whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, *plain, self._classes)
         attempts = served._built.around(whole)
         return lambda inputs: attempts.fresh()(inputs)
 
@@ -137,7 +137,7 @@ class ServedProgram:
         check_privileged(self._module, kwargs)
         try:
             lm = self._default_model() if call["lm"] is None else make(call["lm"], self._known_models())
-        except NotCarried as error:
+        except NotSerializable as error:
             return {REPLY: {"refused": f"{error} is not available on a node"}}
         settings = {"lm": _recorded(lm), "adapter": make_adapter(call["adapter"]), **_settings(call["settings"])}
         settings |= read_settings(call.get("own", {}), self._classes)
@@ -376,7 +376,7 @@ def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]]
     models = models_of(app)
     share_in_worker()  # last: the builders may have configured a cache
     look_for_types(app)
-    return ServedProgram(module, models, app.metrics, home=_builder_module(app, name), keeps=keeps_of(app, name))
+    return ServedProgram(module, models, app.metrics, package=_builder_module(app, name), keeps=keeps_of(app, name))
 
 
 def keeps_of(app: App, name: str) -> str:

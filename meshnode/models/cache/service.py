@@ -42,7 +42,7 @@ class CachePutResult(msgspec.Struct, array_like=True, frozen=True):
     kept: bool
 
 
-class GetAnswer(Request[CacheLookupResult], array_like=True, frozen=True):
+class CacheGet(Request[CacheLookupResult], array_like=True, frozen=True):
     """Request to look up a key in a peer's shard."""
 
     command: ClassVar[str] = "mesh.lm_cache.get"
@@ -51,7 +51,7 @@ class GetAnswer(Request[CacheLookupResult], array_like=True, frozen=True):
     key: bytes
 
 
-class PutAnswer(Request[CachePutResult], array_like=True, frozen=True):
+class CachePut(Request[CachePutResult], array_like=True, frozen=True):
     """Request to store a value in a peer's shard."""
 
     command: ClassVar[str] = "mesh.lm_cache.put"
@@ -77,8 +77,8 @@ class LmCache:
         self._counts: Counter[str] = Counter()
         self._missed_at: dict[bytes, float] = {}  # recent misses, whose values may be being generated
         if store is not None:
-            mesh.serve(GetAnswer, self._handle_get)
-            mesh.serve(PutAnswer, self._handle_put)
+            mesh.serve(CacheGet, self._handle_get)
+            mesh.serve(CachePut, self._handle_put)
 
     async def get(self, key: bytes) -> bytes | None:
         """Return the cached value, or None on a miss, timeout or failure. Never raises."""
@@ -176,7 +176,7 @@ class LmCache:
 
     async def _query_peer(self, peer: str, key: bytes) -> CacheLookupResult | None:
         try:
-            found = await self._mesh.request(peer, GetAnswer(key), timeout_s=self._timeout_s)
+            found = await self._mesh.request(peer, CacheGet(key), timeout_s=self._timeout_s)
         except (MeshError, TimeoutError) as error:
             self._counts["late"] += isinstance(error, TimeoutError)
             self._pause(peer)
@@ -188,7 +188,7 @@ class LmCache:
 
     async def _put_at(self, peer: str, key: bytes, value: bytes, took_s: float) -> None:
         try:
-            await self._mesh.request(peer, PutAnswer(key, value, took_s), timeout_s=PUT_TIMEOUT_S)
+            await self._mesh.request(peer, CachePut(key, value, took_s), timeout_s=PUT_TIMEOUT_S)
         except (MeshError, TimeoutError):
             self._counts["lost"] += 1
             self._pause(peer)
@@ -200,7 +200,7 @@ class LmCache:
 
     # Request handlers.
 
-    def _handle_get(self, message: GetAnswer, _caller: Caller) -> CacheLookupResult:
+    def _handle_get(self, message: CacheGet, _caller: Caller) -> CacheLookupResult:
         assert self.store is not None
         self._counts["asked"] += 1
         if (found := self.store.get(message.key)) is None:
@@ -208,7 +208,7 @@ class LmCache:
             return CacheLookupResult()
         return CacheLookupResult(found, self.store.worth_s(message.key))
 
-    def _handle_put(self, message: PutAnswer, _caller: Caller) -> Any:
+    def _handle_put(self, message: CachePut, _caller: Caller) -> Any:
         assert self.store is not None
         stored = self.store.put(message.key, message.value, message.took_s)
         self._counts["refused"] += not stored

@@ -91,7 +91,7 @@ class EmbeddingsRequest(msgspec.Struct):
     dimensions: int | None = None
 
 
-class _Refusal(Exception):
+class _RequestError(Exception):
     """Aborts a request with an OpenAI-format error response."""
 
     def __init__(self, status: int, kind: str, code: str | None, message: str, retry_after_s: float = 0.0) -> None:
@@ -121,7 +121,7 @@ class _Service:
             try:
                 body = msgspec.convert(to_standard_chat(responses_to_chat.to_chat(payload)), ChatRequest)
             except (InvalidInput, msgspec.ValidationError) as error:
-                raise _Refusal(400, "invalid_request_error", None, str(error)) from None
+                raise _RequestError(400, "invalid_request_error", None, str(error)) from None
             content = self._complete(body)
             if isinstance(content, dict):
                 return _json(responses_output.from_chat(content, payload))
@@ -131,7 +131,9 @@ class _Service:
         """Return a chat completion, or its chunks for a streaming request."""
         choices = body.n or 1
         if not 1 <= choices <= MAX_CHOICES:
-            raise _Refusal(400, "invalid_request_error", None, f"n must be from 1 to {MAX_CHOICES} (got {choices})")
+            raise _RequestError(
+                400, "invalid_request_error", None, f"n must be from 1 to {MAX_CHOICES} (got {choices})"
+            )
         messages = [message.plain() for message in body.messages]
         text = nearest_neighbour.answer(messages)
         usage = self._record_usage(
@@ -158,7 +160,9 @@ class _Service:
         async with self._admit(request, EmbeddingsRequest) as body:
             size = nearest_neighbour.EMBEDDING_SIZE if body.dimensions is None else body.dimensions
             if not 1 <= size <= 4096:
-                raise _Refusal(400, "invalid_request_error", None, f"dimensions must be from 1 to 4096 (got {size})")
+                raise _RequestError(
+                    400, "invalid_request_error", None, f"dimensions must be from 1 to 4096 (got {size})"
+                )
             texts = [body.input] if isinstance(body.input, str) else body.input
             vectors = [nearest_neighbour.embed(text, size=size) for text in texts]
             usage = self._record_usage(sum(nearest_neighbour.count_tokens(text) for text in texts), 0)
@@ -190,7 +194,7 @@ class _Service:
         try:
             self._check_key(request)
             self._check_limits()
-        except _Refusal as refusal:
+        except _RequestError as refusal:
             if refusal.status == 401:
                 statistics.unauthorized += 1
             else:
@@ -205,12 +209,12 @@ class _Service:
             body = await _body(request, kind)
             await asyncio.sleep(latency_s)
             if fails:
-                raise _Refusal(
+                raise _RequestError(
                     500, "server_error", None, "simulated failure (the server has a failure rate set); try again"
                 )
             yield body
             statistics.answered += 1
-        except _Refusal as refusal:
+        except _RequestError as refusal:
             if refusal.status == 500:
                 statistics.failed += 1
             else:
@@ -225,19 +229,19 @@ class _Service:
         given = request.headers.get("authorization", "").removeprefix("Bearer ").strip()
         if not hmac.compare_digest(given.encode(), self.settings.key.encode()):
             content = "the API key is wrong" if given else "there is no API key; send `Authorization: Bearer KEY`"
-            raise _Refusal(401, "invalid_request_error", "invalid_api_key", content)
+            raise _RequestError(401, "invalid_request_error", "invalid_api_key", content)
 
     def _check_limits(self) -> None:
         limit = self.settings.max_concurrent
         if limit is not None and self.statistics.in_flight >= limit:
             content = f"concurrency limit of {limit} requests reached; try again"
-            raise _Refusal(
+            raise _RequestError(
                 429, "rate_limit_error", "concurrency_limit_exceeded", content, max(self.settings.latency_s, 0.01)
             )
         wait_s = self._bucket.take(time.monotonic()) if self._bucket else 0.0
         if wait_s:
             content = f"more than {self.settings.rate:g} requests per second; try again in {wait_s:.3f} s"
-            raise _Refusal(429, "rate_limit_error", "rate_limit_exceeded", content, wait_s)
+            raise _RequestError(429, "rate_limit_error", "rate_limit_exceeded", content, wait_s)
 
     def _record_usage(self, prompt: int, completion: int) -> dict[str, int]:
         self.statistics.prompt_tokens += prompt
@@ -257,7 +261,7 @@ def application(settings: Settings | None = None) -> Starlette:
             Route("/healthz", service.health),
             Route("/statistics", service.get_statistics),
         ],
-        exception_handlers={_Refusal: _refused, HTTPException: _not_found},
+        exception_handlers={_RequestError: _refused, HTTPException: _not_found},
     )
     app.state.statistics = service.statistics
     return app
@@ -269,14 +273,14 @@ async def _body(request: Request, kind: type[B]) -> B:
         async for chunk in request.stream():
             received += chunk
             if len(received) > MAX_BODY:
-                raise _Refusal(413, "invalid_request_error", None, f"the body is larger than {MAX_BODY} bytes")
+                raise _RequestError(413, "invalid_request_error", None, f"the body is larger than {MAX_BODY} bytes")
         return msgspec.json.decode(received, type=kind)
     except ClientDisconnect:
-        raise _Refusal(
+        raise _RequestError(
             400, "invalid_request_error", None, "the connection closed before the body was complete"
         ) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise _Refusal(400, "invalid_request_error", None, f"the body is not a valid request: {error}") from None
+        raise _RequestError(400, "invalid_request_error", None, f"the body is not a valid request: {error}") from None
 
 
 def _json(value: Any, status: int = 200, headers: dict[str, str] | None = None) -> Response:
@@ -305,7 +309,7 @@ def _events(chunks: Iterator[dict[str, Any]]) -> Iterator[bytes]:
 
 
 def _named_events(chunks: Iterator[dict[str, Any]], request: dict[str, Any]) -> Iterator[bytes]:
-    translator = responses_output.ResponsesOfChat(request)
+    translator = responses_output.ChatToResponsesStream(request)
     for event in (*(payload for chunk in chunks for payload in translator.take(chunk)), *translator.end()):
         yield f"event: {event['type']}\ndata: ".encode() + msgspec.json.encode(event) + b"\n\n"
 
@@ -316,7 +320,7 @@ def _error(status: int, kind: str, code: str | None, message: str, headers: dict
 
 
 async def _refused(_: Request, error: Exception) -> Response:
-    assert isinstance(error, _Refusal)
+    assert isinstance(error, _RequestError)
     headers = {}
     if error.status == 429:
         # Retry-After is in integer seconds (RFC 9110, 10.2.3); OpenAI's clients prefer retry-after-ms.

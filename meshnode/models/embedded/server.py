@@ -20,7 +20,7 @@ from meshnode.models.embedded.api import application
 from meshnode.models.embedded.rate_limits import Settings, Statistics
 
 
-class Running(msgspec.Struct, frozen=True):
+class RunningServer(msgspec.Struct, frozen=True):
     """A running server. `base` is the URL for LM_BASE or `api_base`; `statistics` holds live counters."""
 
     base: str
@@ -30,14 +30,14 @@ class Running(msgspec.Struct, frozen=True):
 @contextlib.asynccontextmanager
 async def running(
     settings: Settings | None = None, *, host: str = "127.0.0.1", port: int = 0
-) -> AsyncIterator[Running]:
+) -> AsyncIterator[RunningServer]:
     """Serve on the running loop for the duration of the block. Raises ConfigError if binding fails."""
     app = application(settings)
     with _listen(host, port) as listener:
         server = AsgiServer(app, listener, close_timeout_s=5)
         try:
             await server.start()
-            yield Running(f"http://{server.address}/v1", app.state.statistics)
+            yield RunningServer(f"http://{server.address}/v1", app.state.statistics)
         finally:
             await server.close()
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from typing import Protocol
 
-from meshnode.models.request_types import Pieces
+from meshnode.models.request_types import ByteStream
 
 MAX_BODY_BYTES = 64 * 1024 * 1024
 IDLE_S = 50.0  # many servers and routers drop connections that are idle for a minute
@@ -98,7 +98,7 @@ class UpstreamResponse:
 
     __slots__ = ("body", "headers", "status", "stream")
 
-    def __init__(self, status: int, headers: dict[str, str], body: bytes | None, stream: Pieces | None) -> None:
+    def __init__(self, status: int, headers: dict[str, str], body: bytes | None, stream: ByteStream | None) -> None:
         self.status = status
         self.headers = headers
         self.body = body

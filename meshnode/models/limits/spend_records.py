@@ -63,7 +63,7 @@ class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
         )
 
 
-class Spent(Request[list[SpendTotal]], array_like=True, frozen=True):
+class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
     """Request for a node's spending since a Unix time, highest cost first. only: a name to filter by."""
 
     command: ClassVar[str] = "mesh.models.spent"

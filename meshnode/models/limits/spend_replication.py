@@ -19,7 +19,7 @@ from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Member, Mesh, Request
-from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, Spending, SpendTotal, Spent
+from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, GetSpend, Spending, SpendTotal
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -51,7 +51,7 @@ class SpentBySource(Request[dict[str, list[SpendTotal]]], array_like=True, froze
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = dict[str, list[SpendTotal]]
 
-    query: Spent
+    query: GetSpend
 
 
 class SpendReplication:
@@ -134,7 +134,7 @@ class SpendReplication:
         except (sqlite3.Error, OSError) as error:
             raise StorageError(f"cannot store model spend ({error}); {failed_writes.ADVICE}") from None
 
-    def _totals(self, query: Spent) -> dict[str, list[SpendTotal]]:
+    def _totals(self, query: GetSpend) -> dict[str, list[SpendTotal]]:
         own = self._spending.sums(query.by, query.since, query.only)
         if self._database.is_empty:
             return {self._new_source: own}
@@ -163,7 +163,7 @@ def replica_candidates(mesh: Mesh) -> list[Member]:
     return sorted(nodes, key=lambda member: member.node_id)
 
 
-async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: Spent, timeout_s: float) -> list[SpendTotal]:
+async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: GetSpend, timeout_s: float) -> list[SpendTotal]:
     """Return the totals that these nodes know of, highest cost first. Raises StorageError if one cannot read them."""
 
     async def fetch(node: str) -> dict[str, list[SpendTotal]]:

@@ -21,7 +21,7 @@ from meshnode.models.error_messages import format_retry_time
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.stored_responses import may_be_stored_elsewhere
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S, is_auth_error, is_busy, is_retryable
-from meshnode.recovery import Category, Helps
+from meshnode.recovery import Category, RetryCondition
 
 
 class ModelRetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +91,7 @@ async def request_with_retry(
                 excluded.append((error, target))
                 continue
             # An internal error on one server or node may not occur on another.
-            if error.helps in (Helps.NEVER, Helps.PERSON) and error.category is not Category.PROGRAM:
+            if error.helps in (RetryCondition.NEVER, RetryCondition.PERSON) and error.category is not Category.PROGRAM:
                 raise
             if error.code in ("bad_answer", NoLeader.code):  # fail over, but do not wait for this endpoint
                 excluded.append((error, target))

@@ -53,7 +53,7 @@ class Provider(Protocol):
 
 
 @runtime_checkable
-class Findable(Protocol):
+class HealthCheckable(Protocol):
     """A provider with a free health check. Other providers are probed with occasional real requests."""
 
     async def is_there(self) -> bool:

@@ -14,7 +14,7 @@ from meshnode.models.json_bodies import encode, object_of, with_fields
 from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
 from meshnode.models.request_types import ANTHROPIC_FORMS, PATHS, Answer, Call, Form
 from meshnode.models.token_usage import UsageCountingStream
-from meshnode.models.translation.chat_to_anthropic import ChatOfMessages, to_chat, to_messages
+from meshnode.models.translation.chat_to_anthropic import MessagesToChatStream, to_chat, to_messages
 from meshnode.models.translation.stream import TranslatedStream
 
 BASE = "https://api.anthropic.com/v1"
@@ -53,7 +53,7 @@ class Anthropic:
             return Answer(
                 reply.status, chunks=UsageCountingStream(result, show=True), headers=forwarded_headers(reply.headers)
             )
-        chunks = TranslatedStream(UsageCountingStream(result, show=True), ChatOfMessages(), last=DONE_EVENT)
+        chunks = TranslatedStream(UsageCountingStream(result, show=True), MessagesToChatStream(), last=DONE_EVENT)
         return Answer(
             reply.status,
             chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),

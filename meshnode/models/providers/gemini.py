@@ -13,7 +13,13 @@ from meshnode.models.providers.anthropic import includes_usage
 from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
 from meshnode.models.request_types import Answer, Call, Form
 from meshnode.models.token_usage import UsageCountingStream
-from meshnode.models.translation.chat_to_gemini import ChatOfGemini, from_embeddings, to_chat, to_embeddings, to_gemini
+from meshnode.models.translation.chat_to_gemini import (
+    GeminiToChatStream,
+    from_embeddings,
+    to_chat,
+    to_embeddings,
+    to_gemini,
+)
 from meshnode.models.translation.stream import TranslatedStream
 
 BASE = "https://generativelanguage.googleapis.com/v1beta"
@@ -47,7 +53,7 @@ class Gemini:
             return as_openai(result)
         chunks = TranslatedStream(
             UsageCountingStream(result, show=True),
-            ChatOfGemini(self._name(call), object_of(call.body)),
+            GeminiToChatStream(self._name(call), object_of(call.body)),
             last=DONE_EVENT,
         )
         return Answer(

@@ -13,7 +13,7 @@ from meshnode.models.billable import mark_reached
 from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode
 from meshnode.models.middleware.timeouts import stream_timer
-from meshnode.models.request_types import Answer, Pieces, Usage
+from meshnode.models.request_types import Answer, ByteStream, Usage
 from meshnode.models.response_status import StreamStatus, embedded_error
 from meshnode.models.token_usage import UsageCountingStream, usage_in
 from meshnode.models.upstream_errors import error_of, status_of_error, with_retry_headers
@@ -79,10 +79,10 @@ def _error_response(reply: UpstreamResponse, api: str, body: bytes, usage: Usage
     return Answer(status, body, headers=with_retry_headers(api, status, headers, body), usage=usage)
 
 
-class CheckedStream(Pieces):
+class CheckedStream(ByteStream):
     """Yields whole events, and raises RemoteError if the stream ends early or after it has yielded an error event."""
 
-    def __init__(self, source: Pieces) -> None:
+    def __init__(self, source: ByteStream) -> None:
         self._source = source
         self._parser = SseParser()
         self._status = StreamStatus()

@@ -196,7 +196,7 @@ def error_body(status: int, message: str) -> dict[str, Any]:
     return {"type": "error", "error": {"type": _ERROR_TYPES.get(status, "api_error"), "message": message}}
 
 
-class MessagesOfChat(Translator):
+class ChatToMessagesStream(Translator):
     """Translates streamed chat chunks to the events that respond to a Messages request."""
 
     def __init__(self, request: Mapping[str, Any]) -> None:

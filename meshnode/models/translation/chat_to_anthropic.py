@@ -249,7 +249,7 @@ def usage(payload: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-class ChatOfMessages(Translator):
+class MessagesToChatStream(Translator):
     """Translates streamed Messages events to chat chunks."""
 
     def __init__(self) -> None:

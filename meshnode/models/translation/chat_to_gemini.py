@@ -265,7 +265,7 @@ def _identity() -> str:
     return f"call_{uuid.uuid4().hex[:24]}"
 
 
-class ChatOfGemini(Translator):
+class GeminiToChatStream(Translator):
     """Translates streamGenerateContent events to chat chunks."""
 
     def __init__(self, model: str, request: Mapping[str, Any]) -> None:

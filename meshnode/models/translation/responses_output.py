@@ -33,10 +33,10 @@ _ECHOED: dict[str, Any] = {
 @reading_response()
 def from_chat(chat: Mapping[str, Any], request: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a chat completion to the response to a Responses request."""
-    return ResponsesOfChat(request).convert(chat)
+    return ChatToResponsesStream(request).convert(chat)
 
 
-class ResponsesOfChat(Translator):
+class ChatToResponsesStream(Translator):
     """Translates streamed chat chunks to the events that respond to a Responses request."""
 
     def __init__(self, request: Mapping[str, Any]) -> None:

@@ -11,7 +11,7 @@ import msgspec
 from meshnode.core.sse import DONE, SseParser, data_of
 from meshnode.errors import MeshError
 from meshnode.models.json_bodies import encode
-from meshnode.models.request_types import Pieces, Usage
+from meshnode.models.request_types import ByteStream, Usage
 from meshnode.models.translation.failures import generation_failed, raise_if_error, reading_response
 
 #: Sent for input without a translation, such as a ping, so that idle timeouts downstream see the activity.
@@ -38,7 +38,7 @@ class TranslatedStream:
     If the source reports an error or ends early, this raises RemoteError instead of emitting the closing events.
     """
 
-    def __init__(self, source: Pieces, translator: Translator, *, last: bytes = b"") -> None:
+    def __init__(self, source: ByteStream, translator: Translator, *, last: bytes = b"") -> None:
         self._source = source
         self._translator = translator
         self._events = SseParser()

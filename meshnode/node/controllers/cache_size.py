@@ -5,7 +5,7 @@ The store remembers evicted keys, so the benefit of more space is measured.
 
 from __future__ import annotations
 
-from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+from meshnode.node.controllers.proposals import Facts, Proposal, UseConfiguredValue, Value
 
 SAVED, MISSED, HELD = "cache.saved_s", "cache.missed_s", "cache.bytes"
 LOST = "cache.lost"
@@ -27,10 +27,10 @@ class CacheSizeController:
         self._most = 0.0  # bytes held since `_half_empty_since`
         self._half_empty_since: float | None = None
 
-    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         """See `Controller`."""
         if not {SAVED, MISSED, HELD} <= facts.keys():
-            return Hold("cache statistics are unavailable")
+            return UseConfiguredValue("cache statistics are unavailable")
         assert isinstance(value, int)
         saved, missed, held = facts[SAVED], facts[MISSED], facts[HELD]
         if held > value / 2 or self._half_empty_since is None or now_s < self._half_empty_since:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnode.node.controllers.concurrency_search import ConcurrencySearch, Step
-from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+from meshnode.node.controllers.proposals import Facts, Proposal, UseConfiguredValue, Value
 
 MEASURE_S = 10.0
 STEP_TTL_S = 60.0  # how long an unapplied step keeps being proposed
@@ -26,7 +26,7 @@ class ConcurrencyController:
         """Record a completed call."""
         self._search.answered(concurrent, took_s, size, now_s)
 
-    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         """Propose the search's next step. No rollback is needed: the search reverses bad steps itself."""
         assert isinstance(value, int)
         if self._answers not in facts:

@@ -92,17 +92,17 @@ class _Pace:
 class _Level:
     """The recent and older samples of one concurrency level."""
 
-    lately: _Pace = field(default_factory=_Pace)
+    recent: _Pace = field(default_factory=_Pace)
     before: _Pace = field(default_factory=_Pace)
     seen_s: float = 0.0
 
     def of(self, now_s: float) -> _Pace:
         """Return the combined estimate, decayed by age."""
-        return _Pace().merged(self.lately, self._weight(now_s)).merged(self.before, self._weight(now_s))
+        return _Pace().merged(self.recent, self._weight(now_s)).merged(self.before, self._weight(now_s))
 
     def settle(self, now_s: float) -> None:
         """Fold the recent samples into the older ones."""
-        self.before, self.lately = self.of(now_s), _Pace()
+        self.before, self.recent = self.of(now_s), _Pace()
 
     def _weight(self, now_s: float) -> float:
         return float(0.5 ** (max(now_s - self.seen_s, 0.0) / HALF_LIFE_S))
@@ -129,7 +129,7 @@ class ConcurrencySearch:
         if now_s - level.seen_s > HALF_LIFE_S / 10:
             level.settle(now_s)
         level.seen_s = max(now_s, level.seen_s)
-        level.lately.add(took_s, size)
+        level.recent.add(took_s, size)
 
     def step(self, allowed: int, *, waiting: bool, now_s: float) -> Step | None:
         """Return the next step from the limit `allowed`, or None to stay. waiting: whether calls are queued."""
@@ -143,11 +143,11 @@ class ConcurrencySearch:
     def _step(self, allowed: int, waiting: bool, now_s: float) -> Step | None:
         at = _level_of(allowed)
         here = self._levels.get(at)
-        if here is None or not here.lately.is_known:
+        if here is None or not here.recent.is_known:
             return None
-        if here.before.is_known and abs(math.log(here.lately.mean / here.before.mean)) > CHANGED:
-            self._levels = {at: _Level(here.lately, seen_s=here.seen_s)}
-        known = {at: here.lately}
+        if here.before.is_known and abs(math.log(here.recent.mean / here.before.mean)) > CHANGED:
+            self._levels = {at: _Level(here.recent, seen_s=here.seen_s)}
+        known = {at: here.recent}
         for near in (at - 1, at + 1):
             if near in self._levels and (pace := self._levels[near].of(now_s)).is_known:
                 known[near] = pace

@@ -23,7 +23,7 @@ from meshnode.core.config.controllers import ControllerSettings, Kind
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.node.controllers.decision_log import Decision, DecisionLog, State
 from meshnode.node.controllers.parameters import TunableParameter
-from meshnode.node.controllers.proposals import Controller, Facts, Hold, Proposal, Value
+from meshnode.node.controllers.proposals import Controller, Facts, Proposal, UseConfiguredValue, Value
 
 COOLDOWN_S = 600.0
 OPERATOR_COOLDOWN_S = 3600.0
@@ -116,7 +116,7 @@ class TuningEngine:
         answers = [one.observe(facts, value, now_s) for one in tuning.controllers]
         acts = settings.mode == "act"
         proposals = [one for one in answers if isinstance(one, Proposal) and (acts or not one.is_trial)]
-        holds = [one for one in answers if isinstance(one, Hold)]
+        holds = [one for one in answers if isinstance(one, UseConfiguredValue)]
         if now_s < tuning.held_until:
             return
         if acts and (allowed := tuning.knob.clamp(value, settings)) not in (None, value):

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 from meshnode.core.text.money import dollars
-from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+from meshnode.node.controllers.proposals import Facts, Proposal, UseConfiguredValue, Value
 
 GAIN = 0.15  # minimum improvement for a switch
 MAX_FAILURE_RATE = 0.6  # a higher failure rate makes a model unusable
@@ -39,14 +39,14 @@ class ModelChoiceController:
         self._floor = floor
         self._second_usd = second_usd
 
-    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         """See `Controller`."""
         del now_s
         known = {model: facts.get(fact(self._name, model, "quality")) for model in self._models}
         eligible = [model for model in self._models if self._is_good(known[model])]
         if not eligible:
             scores = ", ".join(f"{model} {'?' if share is None else f'{share:.2f}'}" for model, share in known.items())
-            return Hold(f"no model is known to reach the floor of {self._floor:g}: {scores}")
+            return UseConfiguredValue(f"no model is known to reach the floor of {self._floor:g}: {scores}")
         prices = {model: price for model in eligible if (price := self._price(facts, model)) is not None}
         if not prices:
             return None  # no traffic

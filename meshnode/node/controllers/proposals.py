@@ -37,7 +37,7 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True):
         return measured > self.worst if self.worst >= self.expected else measured < self.worst
 
 
-class Hold(msgspec.Struct, frozen=True):
+class UseConfiguredValue(msgspec.Struct, frozen=True):
     """A request to use the configured value, because the controller lacks data."""
 
     reason: str
@@ -46,6 +46,6 @@ class Hold(msgspec.Struct, frozen=True):
 class Controller(Protocol):
     """Tunes one parameter. Called every few seconds with its current value."""
 
-    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         """Process the statistics and return a proposal, a hold, or None for no change."""
         ...

@@ -21,7 +21,7 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member
 from meshnode.mesh import Request as Question
 from meshnode.node.controllers.engine import plain
-from meshnode.node.controllers.service import Advice, Allow, GetAdvice, ResolveDecision
+from meshnode.node.controllers.service import Advice, ConfigureController, GetAdvice, ResolveDecision
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
@@ -79,7 +79,7 @@ class AdviceRoutes:
         members = [member for member in self._living() if wanted.node in (None, member.name, member.node_id)]
         if not members:
             raise InvalidInput(f"no live node is named {wanted.node!r}")
-        done = await self._fan_out(members, Allow(kind, values))
+        done = await self._fan_out(members, ConfigureController(kind, values))
         if not done:
             raise InvalidInput("none of these nodes has controllers: they are clients, or of an older release")
         return [member.name for member, _ in done]

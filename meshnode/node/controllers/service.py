@@ -56,7 +56,7 @@ class ResolveDecision(Request[Decision], array_like=True, frozen=True):
     number: int
 
 
-class Allow(Request[bool], array_like=True, frozen=True):
+class ConfigureController(Request[bool], array_like=True, frozen=True):
     """Request to change a controller's settings until the node restarts. Fails with InvalidInput.
 
     values: keys of `[controllers.KIND]`; omitted keys are unchanged.
@@ -83,7 +83,7 @@ class Controllers:
         self.demand = DemandForecast(self._learned())
         mesh.serve(GetAdvice, lambda _, __: self.advice())
         mesh.serve(ResolveDecision, self._turn)
-        mesh.serve(Allow, self._allow)
+        mesh.serve(ConfigureController, self._allow)
 
     def gather(self, source: Callable[[], Mapping[str, float]]) -> None:
         """Register a source of statistics."""
@@ -141,7 +141,7 @@ class Controllers:
             return self.engine.undo(request.number, now_s)
         return self.engine.take(request.number, now_s)
 
-    def _allow(self, request: Allow, _: Caller) -> bool:
+    def _allow(self, request: ConfigureController, _: Caller) -> bool:
         try:
             kind = kind_of(request.kind)
             before = msgspec.structs.asdict(self.engine.mode_of(kind))

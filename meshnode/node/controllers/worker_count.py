@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 
 from meshnode.node.controllers.demand_forecast import BIN_S, DemandForecast
-from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+from meshnode.node.controllers.proposals import Facts, Proposal, UseConfiguredValue, Value
 
 LEAD_S = BIN_S
 QUIET_S = 600.0  # how long the load must stay low before scaling down
 FULL = 0.9  # target utilization, leaving room for bursts
-ROOMY = 0.7  # maximum utilization after scaling down
+MAX_UTILIZATION = 0.7  # maximum utilization after scaling down
 USEFUL = 0.2  # fraction of the expected gain that a new worker must deliver
 
 THREADS, BUSY, WAITING, PACE = "workers.threads", "workers.busy", "workers.waiting", "workers.pace"
@@ -33,10 +33,10 @@ class WorkerCountController:
         self._since = 0.0
         self._full_since: float | None = None
 
-    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         """See `Controller`."""
         if BUSY not in facts or THREADS not in facts:
-            return Hold("worker statistics are unavailable")
+            return UseConfiguredValue("worker statistics are unavailable")
         assert isinstance(value, int)
         threads, busy, waiting = facts[THREADS], facts[BUSY], facts.get(WAITING, 0.0)
         self.demand.observe(busy, now_s)
@@ -48,7 +48,7 @@ class WorkerCountController:
         usual = self._usual(now_s)
         expected = math.ceil(usual / threads / FULL)
         wanted = max(needed, expected, 1)
-        self._note(now_s, max(1, math.ceil(max(busy, usual) / threads / ROOMY)))
+        self._note(now_s, max(1, math.ceil(max(busy, usual) / threads / MAX_UTILIZATION)))
         if wanted > value:
             return self._more(facts, value, min(wanted, 2 * value) if needed > value else wanted, needed, usual, now_s)
         enough = self._most_needed[0][1]

@@ -22,6 +22,10 @@ from __future__ import annotations
 
 from meshnode.optimisation.demos.progress import RoundProgress
 from meshnode.optimisation.demos.result import Selection, of_proof
-from meshnode.optimisation.demos.select import Choose, Demos, Told
+from meshnode.optimisation.demos.select import Demos, SelectDemos, SelectionUpdate
 
-__all__ = ["Choose", "Demos", "RoundProgress", "Selection", "Told", "of_proof"]
+# The names in earlier releases.
+Choose = SelectDemos
+Told = SelectionUpdate
+
+__all__ = ["Choose", "Demos", "RoundProgress", "SelectDemos", "Selection", "SelectionUpdate", "Told", "of_proof"]

@@ -4,7 +4,7 @@
     ROUND.task     the round to resume after a restart; deleted when it ends
 
 A restarted node replays these, so it never equivocates and reveals exactly the scores it committed to. The last
-KEPT_ROUNDS files are retained. Older rounds have left the log, and reusing their id starts a separate vote (see
+RETAINED_ROUNDS files are retained. Older rounds have left the log, and reusing their id starts a separate vote (see
 `consensus.machines.rounds`).
 """
 
@@ -27,7 +27,7 @@ from meshnode.core.host.atomic_files import sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
 from meshnode.optimisation.demos.round_spec import RoundSpec
 
-KEPT_ROUNDS = 32
+RETAINED_ROUNDS = 32
 
 
 class _Ballot(msgspec.Struct, array_like=True, frozen=True):
@@ -121,7 +121,7 @@ class RoundJournal:
         saved = _Saved(task, time.time() + task.deadline_s)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(self._folder / f"{task.round_id}.task", msgspec.msgpack.encode(saved), durable=False)
-        for old in sorted(self._folder.glob("*.signed"), key=lambda path: path.stat().st_mtime)[:-KEPT_ROUNDS]:
+        for old in sorted(self._folder.glob("*.signed"), key=lambda path: path.stat().st_mtime)[:-RETAINED_ROUNDS]:
             if not old.with_suffix(".task").exists():
                 old.unlink(missing_ok=True)
 

@@ -14,7 +14,7 @@ from typing import ClassVar, Literal, TypeAlias
 from meshnode.mesh import ChannelName, Event
 
 RoundPhase: TypeAlias = Literal["invited", "candidates", "commitments", "reveals", "vote", "decided", "local", "ended"]
-KEPT_ROUNDS = 8
+RETAINED_ROUNDS = 8
 
 
 class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
@@ -59,7 +59,7 @@ class RoundProgressBoard:
             return
         self._rounds.pop(progress.round_id, None)
         self._rounds[progress.round_id] = progress
-        while len(self._rounds) > KEPT_ROUNDS:
+        while len(self._rounds) > RETAINED_ROUNDS:
             del self._rounds[next(iter(self._rounds))]
         self._publish(progress)
         for listener in list(self._listeners):

@@ -75,21 +75,21 @@ class Begin(Request[bool], array_like=True, frozen=True):
     task: RoundSpec
 
 
-class Told(msgspec.Struct, frozen=True):
+class SelectionUpdate(msgspec.Struct, frozen=True):
     """One item of a selection stream: progress, or the final result."""
 
     progress: RoundProgress | None = None
     chosen: Selection | None = None
 
 
-class Choose(Request[Told], array_like=True, frozen=True):
+class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
 
     The response streams progress updates and ends with the selection.
     """
 
     command: ClassVar[str] = "mesh.demos.select"
-    reply: ClassVar[Any] = Told
+    reply: ClassVar[Any] = SelectionUpdate
 
     program: str
     train: bytes
@@ -103,7 +103,7 @@ class Choose(Request[Told], array_like=True, frozen=True):
     runs: int = RUNS
 
 
-class Recent(Request[list[RoundProgress]], array_like=True, frozen=True):
+class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):
     """A request for the latest progress of a node's recent rounds."""
 
     command: ClassVar[str] = "mesh.demos.recent"
@@ -149,8 +149,8 @@ class Demos:
         self._mesh.serve(Invite, self._answer_invite)
         self._mesh.serve(Begin, self._answer_begin)
         self._mesh.serve(VoteMessage, self._on_vote)
-        self._mesh.serve(Choose, self._answer_choose)
-        self._mesh.serve(Recent, lambda _message, _caller: self.rounds())
+        self._mesh.serve(SelectDemos, self._answer_choose)
+        self._mesh.serve(GetRecentRounds, lambda _message, _caller: self.rounds())
 
     def resume(self) -> None:
         """Resume rounds interrupted by a restart. Call once the log is reachable."""
@@ -253,7 +253,7 @@ class Demos:
             left_s = end - loop.time() - ROUND_TRIP_S
             if left_s <= 0:
                 break
-            wanted = Choose(
+            wanted = SelectDemos(
                 task.program,
                 task.train,
                 k,
@@ -357,8 +357,8 @@ class Demos:
         self._take_part(task)
         return True
 
-    async def _answer_choose(self, message: Choose, _caller: Caller) -> AsyncGenerator[Told, None]:
-        steps: asyncio.Queue[Told] = asyncio.Queue()
+    async def _answer_choose(self, message: SelectDemos, _caller: Caller) -> AsyncGenerator[SelectionUpdate, None]:
+        steps: asyncio.Queue[SelectionUpdate] = asyncio.Queue()
         choosing = asyncio.get_running_loop().create_task(
             self.select(
                 message.program,
@@ -371,15 +371,15 @@ class Demos:
                 state=msgspec.json.decode(message.state) if message.state else None,
                 labelled=message.labelled,
                 runs=message.runs,
-                on_progress=lambda progress: steps.put_nowait(Told(progress)),
+                on_progress=lambda progress: steps.put_nowait(SelectionUpdate(progress)),
             ),
             name="demos select",
         )
-        choosing.add_done_callback(lambda _: steps.put_nowait(Told()))
+        choosing.add_done_callback(lambda _: steps.put_nowait(SelectionUpdate()))
         try:
             while (step := await steps.get()).progress is not None:
                 yield step
-            yield Told(chosen=await choosing)
+            yield SelectionUpdate(chosen=await choosing)
         finally:
             choosing.cancel()
             await asyncio.gather(choosing, return_exceptions=True)

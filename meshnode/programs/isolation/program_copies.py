@@ -8,7 +8,7 @@ copy-on-write.
     built.fresh()              a copy for one call
     built.variant(change)      a modified program that shares everything `change` leaves alone
 
-A class is the program's own if it is defined in the package `home`, or outside the standard library and installed
+A class is the program's own if it is defined in the package `package`, or outside the standard library and installed
 packages. `copied_also` registers others. Objects with `__del__` are shared, because they must be closed only once.
 """
 
@@ -47,15 +47,15 @@ def copied_also(*kinds: type) -> None:
 
 
 class Built:
-    """The read-only original of a program. home: the package that builds it.
+    """The read-only original of a program. package: the package that builds it.
 
     is_changeless: it has no mutable state, so `fresh` need not copy.
     """
 
     _origin: Built
 
-    def __init__(self, made: Any, *, home: str = "") -> None:
-        self.home = home.partition(".")[0]
+    def __init__(self, made: Any, *, package: str = "") -> None:
+        self.package = package.partition(".")[0]
         self.arrays: dict[int, tuple[Any, SharedArray]] = {}  # by its id, the array that stands for it in the program
         self.records: ShapeCache | None = None  # empty: cached facts about `made` are invalid once it is freed
         self.program = _Copier(self, maps=True).copy(made)
@@ -78,7 +78,7 @@ class Built:
     def around(self, program: Any) -> Built:
         """Wrap a program that contains this one or parts of it, keeping large arrays shared."""
         made = object.__new__(Built)
-        made.home, made.arrays, made.is_changeless = self.home, self.arrays, False
+        made.package, made.arrays, made.is_changeless = self.package, self.arrays, False
         made.program = program
         made._origin = self  # keeps the shared objects alive
         made._look_for_records(self.records)
@@ -86,7 +86,7 @@ class Built:
 
     def _look_for_records(self, shared: ShapeCache | None) -> None:
         def is_record(kind: Any) -> bool:
-            return _copier_for(kind, self.home) is _Copier.copy_object and not slots_of(kind)
+            return _copier_for(kind, self.package) is _Copier.copy_object and not slots_of(kind)
 
         self.records = ShapeCache(is_record, shared)
 
@@ -111,7 +111,7 @@ class _Copier:
             return value
         if id(value) in self._memo:
             return self._memo[id(value)]
-        how = _copier_for(kind, self._built.home)
+        how = _copier_for(kind, self._built.package)
         if how is None:
             return value
         if self._records is not None and how in _OF_RECORDS:
@@ -262,7 +262,7 @@ _BY_TYPE: dict[type, Callable[[_Copier, Any], Any]] = {
 
 
 @functools.lru_cache(maxsize=10_000)
-def _copier_for(kind: Any, home: str) -> Callable[[_Copier, Any], Any] | None:
+def _copier_for(kind: Any, package: str) -> Callable[[_Copier, Any], Any] | None:
     """Return the copy function for a class, or None if its instances are shared."""
     if kind in _BY_TYPE:
         return _BY_TYPE[kind]
@@ -273,7 +273,7 @@ def _copier_for(kind: Any, home: str) -> Callable[[_Copier, Any], Any] | None:
     if issubclass(kind, type | BaseException) or hasattr(kind, "__del__"):
         return None
     is_data = issubclass(kind, tuple(_copied_also)) or user_types.is_data(kind)
-    if issubclass(kind, enum.Enum) or not (is_data or _is_own(kind.__module__, home)):
+    if issubclass(kind, enum.Enum) or not (is_data or _is_own(kind.__module__, package)):
         return None
     if not all(base.__flags__ & _HEAP_TYPE for base in kind.__mro__[:-1]):
         return _Copier.copy_by_reduction
@@ -289,12 +289,12 @@ def slots_of(kind: Any) -> list[Any]:
     return [slot for slot in slots if isinstance(slot, types.MemberDescriptorType)]
 
 
-def _is_own(module: str, home: str) -> bool:
-    """Whether a module is user code or belongs to the package `home`."""
+def _is_own(module: str, package: str) -> bool:
+    """Whether a module is user code or belongs to the package `package`."""
     root = module.partition(".")[0]
     if root in sys.stdlib_module_names or root in ("meshnode", "channels", "consensus"):
         return False
-    if root == home or root == "__main__":
+    if root == package or root == "__main__":
         return True
     found = sys.modules.get(root)
     places = [getattr(found, "__file__", None) or "", *map(str, getattr(found, "__path__", ()))]

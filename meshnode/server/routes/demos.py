@@ -17,9 +17,9 @@ from starlette.routing import Route
 
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.optimisation.demos import Choose, Told
+from meshnode.optimisation.demos import SelectDemos, SelectionUpdate
 from meshnode.optimisation.demos.progress import plain
-from meshnode.optimisation.demos.select import Recent
+from meshnode.optimisation.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response, to_json
@@ -53,7 +53,10 @@ class DemoRoutes:
         """List recent selection rounds."""
         mesh = self._node.mesh
         return json_response(
-            [plain(progress) for progress in await mesh.request(mesh.me.node_id, Recent(), timeout_s=REQUEST_TIMEOUT_S)]
+            [
+                plain(progress)
+                for progress in await mesh.request(mesh.me.node_id, GetRecentRounds(), timeout_s=REQUEST_TIMEOUT_S)
+            ]
         )
 
     async def select(self, request: Request) -> Response:
@@ -70,13 +73,13 @@ class DemoRoutes:
                 return json_response(msgspec.to_builtins(step.chosen))
         raise MeshError("the node stopped before demo selection finished")
 
-    def _steps(self, body: SelectDemosBody) -> AsyncIterator[Told]:
+    def _steps(self, body: SelectDemosBody) -> AsyncIterator[SelectionUpdate]:
         mesh = self._node.mesh
-        choose = Choose(body.program, pack(body.train), body.k, body.metric, body.deadline_s)
+        choose = SelectDemos(body.program, pack(body.train), body.k, body.metric, body.deadline_s)
         return mesh.stream(mesh.me.node_id, choose, timeout_s=body.deadline_s + REQUEST_TIMEOUT_S)
 
 
-async def _lines(steps: AsyncIterator[Told]) -> AsyncIterator[bytes]:
+async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
     try:
         async for step in steps:
             if step.progress is not None:

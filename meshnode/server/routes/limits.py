@@ -31,7 +31,7 @@ from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
-from meshnode.models.limits.spend_records import Spent
+from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
@@ -115,7 +115,7 @@ class LimitRoutes:
         except ValueError:
             raise InvalidInput("since: must be a Unix time in seconds") from None
         living = [member.node_id for member in self._node.members() if member.state == "alive"]
-        query = Spent(by, since, only)  # type: ignore[arg-type]  # validated above
+        query = GetSpend(by, since, only)  # type: ignore[arg-type]  # validated above
         ordered = await mesh_spend(self._node.mesh, living, query, REQUEST_TIMEOUT_S)
         names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
         return json_response(

@@ -22,7 +22,7 @@ from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.models.advertisements import Offer
-from meshnode.models.remote_endpoints import AskModel, ResponsePart, use_node_name
+from meshnode.models.remote_endpoints import ModelRequest, ResponsePart, use_node_name
 from meshnode.models.request_types import Call
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
@@ -92,7 +92,7 @@ class ModelRoutes:
         try:
             for form, body in _PROBES:
                 call = Call(offer.model, form, msgspec.json.encode({"model": offer.model, **body}))  # type: ignore[arg-type]
-                part = await self._node.mesh.request(node_id, AskModel(call), timeout_s=CHECK_TIMEOUT_S)
+                part = await self._node.mesh.request(node_id, ModelRequest(call), timeout_s=CHECK_TIMEOUT_S)
                 status, error = part.status, "" if part.status < 400 else _error_message(part)
                 if status not in (400, 404, 422):
                     break  # otherwise the next probe may succeed

@@ -35,7 +35,7 @@ from meshnode.errors import MeshError
 from meshnode.mesh import Member
 from meshnode.models.advertisements import Offer
 from meshnode.optimisation.demos import RoundProgress
-from meshnode.optimisation.demos.select import Recent
+from meshnode.optimisation.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.server.status.member_history import MemberHistory
@@ -216,7 +216,7 @@ class LiveMeshStatus:
             self._stale.clear()
             own = self._node.mesh.me.node_id
             with contextlib.suppress(MeshError):  # a node does not receive its own broadcasts
-                for report in await self._node.mesh.request(own, Recent(), timeout_s=POLL_TIMEOUT_S):
+                for report in await self._node.mesh.request(own, GetRecentRounds(), timeout_s=POLL_TIMEOUT_S):
                     self._rounds.record(own, report)
             self._put_shared()
 

@@ -16,10 +16,10 @@ import msgspec
 
 from consensus.machines.composite import Machine
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.state.replication.messages import CommandRun, FeedPart, Reached
+from meshnode.state.replication.messages import CommandRun, FeedPart, FollowerPosition
 
-KEPT = 20_000  # entries
-KEPT_BYTES = 8 << 20
+RETAINED_ENTRIES = 20_000  # entries
+RETAINED_BYTES = 8 << 20
 #: Commands are buffered in groups of this size, because per-group overhead exceeds a small command.
 GROUPED = 64
 GROUPED_BYTES = 16 << 10
@@ -30,17 +30,17 @@ BEAT_S = 1.0
 PAUSE_S = 0.003  # minimum interval between parts, to batch commands under load
 OWN_PAUSE_S = 0.025  # the same for a follower that applies its own writes
 
-_decode_reached = msgspec.msgpack.Decoder(Reached).decode
+_decode_reached = msgspec.msgpack.Decoder(FollowerPosition).decode
 
 
 class _Follower:
     """The index that a follower has reached through its own writes, and when it reported that."""
 
-    __slots__ = ("index", "told_at")
+    __slots__ = ("index", "reported_at")
 
     def __init__(self) -> None:
         self.index = 0
-        self.told_at = -math.inf
+        self.reported_at = -math.inf
 
 
 class ChangeFeed:
@@ -79,8 +79,8 @@ class ChangeFeed:
             else:
                 self._recent.append((first_index, list(commands)))  # copied, as it will be extended
                 self._newest_bytes = size
-            while self._buffered - len(self._recent[0][1]) >= KEPT or (
-                self._buffered_bytes > KEPT_BYTES and len(self._recent) > 1
+            while self._buffered - len(self._recent[0][1]) >= RETAINED_ENTRIES or (
+                self._buffered_bytes > RETAINED_BYTES and len(self._recent) > 1
             ):
                 first, oldest = self._recent.popleft()
                 self._buffered -= len(oldest)
@@ -125,13 +125,13 @@ class ChangeFeed:
             self._pausing.discard(event)
 
     def reached(self, peer: str, raw: bytes) -> None:
-        """Record a follower's `Reached` progress report."""
+        """Record a follower's `FollowerPosition` progress report."""
         with contextlib.suppress(*UNDECODABLE):
             message = _decode_reached(raw)
             follower = self._followers.get((peer, message.number))
             if follower is not None:
                 follower.index = max(follower.index, message.index)
-                follower.told_at = asyncio.get_running_loop().time()
+                follower.reported_at = asyncio.get_running_loop().time()
 
     async def stream(
         self, index: int, follower: tuple[str, int] = ("", 0), reads: int | None = None
@@ -156,7 +156,7 @@ class ChangeFeed:
                     for part in _parts(self._machine.snapshot(reads=reads), index, leader):
                         yield part
                 elif self.applied_index > index or leader != sent_leader:
-                    is_ahead = clock() - progress.told_at < 2 * OWN_PAUSE_S
+                    is_ahead = clock() - progress.reported_at < 2 * OWN_PAUSE_S
                     pause = sent_at + (OWN_PAUSE_S if is_ahead else PAUSE_S) - clock()
                     if pause > 0 and self.applied_index - index < COMMANDS_PER_PART:
                         await self._pause(pause)

@@ -23,7 +23,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.state.replication.change_feed import BEAT_S, OWN_PAUSE_S
-from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, Reached
+from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, FollowerPosition
 
 log = structlog.get_logger("meshnode.following")
 
@@ -33,7 +33,7 @@ SILENCE_S = 3.0  # silence before another source is tried
 MAX_STREAMS = 3  # concurrent streams; beyond this the oldest is dropped
 AGAIN_S = 0.02  # initial backoff between attempts
 AGAIN_MAX_S = 10.0
-HURRY_S = 2.0  # maximum backoff while a reader is waiting
+URGENT_BACKOFF_S = 2.0  # maximum backoff while a reader is waiting
 LATE_S = 9.0  # maximum extension of the silence timeout
 LATE_FOR_S = 60.0  # time for that extension to decay to zero
 LEADERLESS_S = 2.0  # longer than an election, so the source is probably partitioned
@@ -43,14 +43,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Stream:
-    """A stream from one source. `number` identifies it; `heard_at` is the time of its last activity."""
+    """A stream from one source. `number` identifies it; `last_contact_at` is the time of its last activity."""
 
-    __slots__ = ("heard_at", "number", "source", "task")
+    __slots__ = ("last_contact_at", "number", "source", "task")
 
     def __init__(self, source: str, now: float) -> None:
         self.source = source
         self.number = chance.getrandbits(48)  # unique across restarts
-        self.heard_at = now
+        self.last_contact_at = now
         self.task: asyncio.Task[None]
 
 
@@ -59,7 +59,8 @@ class FeedFollower:
 
     sources(): candidate nodes, best first. is_needed(): False while this node is a replica. applied, restored: as for
     `Replica`. on_leader_hint(leader): the source reported its leader. lost(source): the source failed.
-    send_one_way(source, bytes): send a `Reached`. caught_up(): the machine now holds all of a source's known state.
+    send_one_way(source, bytes): send a `FollowerPosition`.
+    caught_up(): the machine now holds all of a source's known state.
     """
 
     def __init__(
@@ -119,7 +120,7 @@ class FeedFollower:
             now = asyncio.get_running_loop().time()
             if now >= self._reported_at + OWN_PAUSE_S / 2:
                 self._reported_at = now
-                self._send(self._source, _encode(Reached(self._number, self._machine.index)))
+                self._send(self._source, _encode(FollowerPosition(self._number, self._machine.index)))
 
     @property
     def source(self) -> str | None:
@@ -182,9 +183,9 @@ class FeedFollower:
         since_s = asyncio.get_running_loop().time() - self._late_at
         return SILENCE_S + self._late_s * max(0.0, 1 - since_s / LATE_FOR_S)
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Shorten the reconnect backoff, because a reader is waiting."""
-        if not self._source and self._retry_at > (soon := self._attempted_at + HURRY_S):
+        if not self._source and self._retry_at > (soon := self._attempted_at + URGENT_BACKOFF_S):
             self._retry_at = soon
             self._wakeup.set()
 
@@ -230,9 +231,9 @@ class FeedFollower:
                     return
                 self._record_activity(stream, clock())
                 if part.leader is not None:
-                    led_at = self._led_at = stream.heard_at
+                    led_at = self._led_at = stream.last_contact_at
                     self._on_leader(part.leader)
-                elif stream.heard_at - led_at > LEADERLESS_S:
+                elif stream.last_contact_at - led_at > LEADERLESS_S:
                     raise Unreachable(f"{stream.source} has no leader")
                 if part.snapshot or part.done:
                     chunks.append(part.snapshot)
@@ -251,10 +252,10 @@ class FeedFollower:
 
     def _record_activity(self, stream: _Stream, now: float) -> None:
         """Record activity on a stream and make it the current source."""
-        late_s = min(now - stream.heard_at - SILENCE_S, LATE_S)
+        late_s = min(now - stream.last_contact_at - SILENCE_S, LATE_S)
         if late_s > 0 and late_s >= self._silence_s() - SILENCE_S:
             self._late_s, self._late_at = late_s, now
-        stream.heard_at = self._quiet_since = now
+        stream.last_contact_at = self._quiet_since = now
         if stream.number != self._number or not self._source:
             self._source, self._number = stream.source, stream.number
             self._close_streams([other for other in self._streams if other is not stream])

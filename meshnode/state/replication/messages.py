@@ -82,7 +82,7 @@ class RaftView(msgspec.Struct, array_like=True, frozen=True):
     learners: tuple[str, ...] = ()
 
 
-class Locate(Request[RaftView], array_like=True, frozen=True):
+class LocateLeader(Request[RaftView], array_like=True, frozen=True):
     """A request for the current leader and replicas."""
 
     command: ClassVar[str] = "mesh.replication.locate"
@@ -120,7 +120,7 @@ class FeedPart(msgspec.Struct, array_like=True, frozen=True):
 class Follow(Request[FeedPart], array_like=True, frozen=True):
     """A request to stream the commits after `index`.
 
-    `number` identifies the stream in `Reached`. `reads` is the newest state format that the sender supports.
+    `number` identifies the stream in `FollowerPosition`. `reads` is the newest state format that the sender supports.
     """
 
     command: ClassVar[str] = "mesh.replication.follow"
@@ -132,7 +132,7 @@ class Follow(Request[FeedPart], array_like=True, frozen=True):
     reads: int = FIRST
 
 
-class Reached(msgspec.Struct, array_like=True, frozen=True):
+class FollowerPosition(msgspec.Struct, array_like=True, frozen=True):
     """A follower's report that it has applied everything up to `index`, which stream `number` may skip."""
 
     number: int

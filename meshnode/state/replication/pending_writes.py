@@ -117,13 +117,13 @@ class InFlightBatch(msgspec.Struct, eq=False):
     """A batch of entries sent to a leader, with its response deadline. `task` is None on the one-way path."""
 
     leader: str
-    parcels: Sequence[PendingEntry]
+    pending: Sequence[PendingEntry]
     deadline: float
     task: asyncio.Future[Proposed] | None = None
 
     def __iter__(self) -> Iterator[PendingWrite]:
         """Iterate over the writes in order."""
-        return (write for parcel in self.parcels for write in parcel.writes)
+        return (write for item in self.pending for write in item.writes)
 
 
 def single_entry(commands: CommandCodec[C, T], write: PendingWrite, acknowledged: int) -> PendingEntry:
@@ -146,9 +146,9 @@ def packed_entry(commands: CommandCodec[C, T], writes: Sequence[PendingWrite], a
     return PendingEntry(clients.encode(runs), writes)
 
 
-def outcomes_of(commands: CommandCodec[C, T], parcel: PendingEntry, outcome: Any) -> Sequence[CommandOutcome]:
+def outcomes_of(commands: CommandCodec[C, T], item: PendingEntry, outcome: Any) -> Sequence[CommandOutcome]:
     """Split an entry's outcome into one outcome per write. Propagates decoding errors."""
-    count = len(parcel.writes)
+    count = len(item.writes)
     if isinstance(outcome, list):
         outcomes: Sequence[CommandOutcome] = outcome
     elif count == 1 or isinstance(outcome, int):

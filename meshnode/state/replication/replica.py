@@ -56,7 +56,7 @@ TICK_S = 0.02
 # threshold applies periodically, to limit memory use and startup time.
 SNAPSHOT_EVERY = 50_000
 SNAPSHOT_BYTES = 32 << 20
-CALM_EVERY, CALM_S = 4_000, 60.0
+PERIODIC_SNAPSHOT_COMMANDS, PERIODIC_SNAPSHOT_S = 4_000, 60.0
 ADVANCE_EVERY_S = 0.1
 APPLY_S = 0.004  # followers delay applying, to persist and acknowledge first
 SPREAD_S = 0.02  # maximum replication delay for voters not needed for a majority
@@ -263,14 +263,14 @@ class Replica:
         except (ProtocolViolation, *UNDECODABLE) as error:
             log.warning("Raft message rejected", source=source, error=str(error))
         if self.core.state.leadership is None:  # a leader sends before it writes to disk
-            self._store.hurry()
+            self._store.expedite()
 
     def lost(self, peer: str) -> None:
         """Handle a lost connection to a peer."""
         if peer == self.core.leader:
             self._pass_time()
             self._run(self.core.lost(peer))
-            self._driver.hurry()
+            self._driver.expedite()
 
     def change(self, configuration: Configuration) -> None:
         """Start a configuration change. Ignored while another is in progress."""
@@ -484,7 +484,7 @@ class Replica:
         if effect.leader not in (None, self._led_by):
             self.leader_changes += 1
         self._led_by = effect.leader
-        self._driver.hurry()  # a follower's idle interval is too long for a leader
+        self._driver.expedite()  # a follower's idle interval is too long for a leader
         log.info("role", role=effect.role.value, term=effect.term, leader=effect.leader)
         self._changed()
 
@@ -497,8 +497,8 @@ class Replica:
         gathered = state.log.bytes_after(state.snapshot.index)
         if gathered >= self._due_bytes:
             return True
-        is_calm = commands >= CALM_EVERY and gathered >= self._saved_bytes
-        return is_calm and asyncio.get_running_loop().time() - self._saved_at >= CALM_S
+        is_worthwhile = commands >= PERIODIC_SNAPSHOT_COMMANDS and gathered >= self._saved_bytes
+        return is_worthwhile and asyncio.get_running_loop().time() - self._saved_at >= PERIODIC_SNAPSHOT_S
 
     def _maybe_snapshot(self, last: int) -> None:
         if last == self.core.state.applied_index:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from channels.rng import chance
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
-from meshnode.state.replication.messages import Locate, RaftView
+from meshnode.state.replication.messages import LocateLeader, RaftView
 
 AVOID_S = 10.0
 MAX_LOOKUPS = 4  # peers queried per lookup, one at a time
@@ -71,7 +71,7 @@ class ReplicaDirectory:
         nearest = sorted(self.others(), key=lambda node: (self._avoided_until(node, now), not self._is_linked(node)))
         for node in nearest[:MAX_LOOKUPS]:
             try:
-                located = await self._mesh.request(node, Locate(), timeout_s=LOOKUP_TIMEOUT_S)
+                located = await self._mesh.request(node, LocateLeader(), timeout_s=LOOKUP_TIMEOUT_S)
             except MeshError:
                 self.avoid(node)
                 continue

@@ -14,13 +14,13 @@ import structlog
 
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
-from meshnode.state.replication.messages import Locate, RaftView
+from meshnode.state.replication.messages import LocateLeader, RaftView
 from meshnode.state.replication.replica import Replica
 
 log = structlog.get_logger("meshnode.replication")
 
-ASK_AFTER_S = 1.0  # time without a leader; most elections finish sooner
-ASK_AGAIN_S = 5.0
+POLL_AFTER_S = 1.0  # time without a leader; most elections finish sooner
+POLL_INTERVAL_S = 5.0
 MAX_QUERIED = 8
 
 
@@ -57,7 +57,7 @@ class ReplacementDetector:
             if not self._is_lost:
                 await self._wakeup.wait()
                 continue
-            await asyncio.sleep(ASK_AGAIN_S if self.is_replaced else ASK_AFTER_S)
+            await asyncio.sleep(POLL_INTERVAL_S if self.is_replaced else POLL_AFTER_S)
             located = await self._query_peers() if self._is_lost else None
             if self._is_lost:
                 self._set(is_replaced=located is not None)
@@ -88,7 +88,7 @@ class ReplacementDetector:
                 continue
             queried.add(source)
             try:
-                located = await self._mesh.request(source, Locate(), timeout_s=1.0)
+                located = await self._mesh.request(source, LocateLeader(), timeout_s=1.0)
             except MeshError:
                 continue
             replicas = {*located.voters, *located.learners} - {me}

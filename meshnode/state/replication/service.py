@@ -42,7 +42,7 @@ from meshnode.state.replication.messages import (
     CommandRun,
     FeedPart,
     Follow,
-    Locate,
+    LocateLeader,
     Propose,
     Proposed,
     RaftAdminRequest,
@@ -361,7 +361,7 @@ class Replication:
     def serve(self) -> None:
         """Register the handlers for peer requests."""
         self._mesh.serve(Propose, self._answer_propose)
-        self._mesh.serve(Locate, lambda _message, _caller: self.status())
+        self._mesh.serve(LocateLeader, lambda _message, _caller: self.status())
         self._mesh.serve(Barrier, self._answer_barrier)
         self._mesh.serve(Follow, self._answer_follow)
         self._mesh.serve(Retire, self._answer_retire)
@@ -431,7 +431,7 @@ class Replication:
     async def _others_read_index(self, leader: str | None, pending: asyncio.Future[int] | None) -> int | None:
         source, index = None, 0
         if self._follower is not None:
-            self._follower.hurry()
+            self._follower.expedite()
             source = self._follower.source
         if pending is not None:
             with contextlib.suppress(TimeoutError):

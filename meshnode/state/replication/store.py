@@ -37,7 +37,7 @@ class Store(Protocol):
         """Persist the effect in order, then call back with None or an error."""
         ...
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Start a write that is waiting only for batching."""
         ...
 
@@ -86,7 +86,7 @@ class MemoryStore:
             self._snapshot, self._incoming = (persist.snapshot, bytes(self._incoming[1])), None
         asyncio.get_running_loop().call_soon(on_done, None)
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Do nothing: writes are not batched."""
 
     def store_chunk(self, chunk: StoreChunk) -> None:
@@ -132,7 +132,7 @@ class DiskStore:
         self._store = store
         self._failed_writes = failed_writes.current()
         # Bound directly to save a call on every write.
-        self.write, self.hurry = store.persist_with_callback, store.log.hurry
+        self.write, self.expedite = store.persist_with_callback, store.log.expedite
 
     async def save_commit_hint(self, hint: CommitHint | None) -> None:
         """Write the hint in a thread."""

@@ -20,7 +20,7 @@ from meshnode.state.replication.voter_policy import next_configuration
 log = structlog.get_logger("meshnode.placing")
 
 RECONCILE_INTERVAL_S = 0.25
-REST_S = 1.0  # idle interval, cut short by a membership change
+IDLE_INTERVAL_S = 1.0  # idle interval, cut short by a membership change
 DEAD_AFTER_S = 10.0
 STEER_S = 3.0
 # Maximum lag, in entries, that counts as caught up: roughly the writes made during one replication delay.
@@ -51,7 +51,7 @@ class VoterManager:
             while True:
                 if not self._is_busy():
                     with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(REST_S if self._replica.leads else None):
+                        async with asyncio.timeout(IDLE_INTERVAL_S if self._replica.leads else None):
                             await self._wakeup.wait()
                 self._wakeup.clear()
                 if change.done():

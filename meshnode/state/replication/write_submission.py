@@ -242,10 +242,10 @@ class WriteSubmitter(Generic[C, T]):
             if leader is None or self._client is None:
                 self._find()
                 return
-            parcels = self._take(self._client)
-            if not parcels:
+            pending = self._take(self._client)
+            if not pending:
                 return
-            self._send_batch(leader, parcels)
+            self._send_batch(leader, pending)
 
     def _is_batch_ready(self) -> bool:
         """Return whether enough writes are queued to send a batch while others are in flight."""
@@ -267,12 +267,12 @@ class WriteSubmitter(Generic[C, T]):
                 client.assign_sequence(write)
                 return [single_entry(self._commands, write, acknowledged)]
         limit = self._batch_size
-        parcels: list[PendingEntry] = []
+        pending: list[PendingEntry] = []
         while queue and count < limit and size < BATCH_BYTES:
             if writes := client.take_packable(queue, min(limit - count, WINDOW - client.sequence + acknowledged)):
-                parcels.append(packed_entry(self._commands, writes, acknowledged))
+                pending.append(packed_entry(self._commands, writes, acknowledged))
                 count += len(writes)
-                size += len(parcels[-1].entry)
+                size += len(pending[-1].entry)
                 continue
             write = queue[0]
             if write.future.done():  # expired or cancelled
@@ -287,18 +287,18 @@ class WriteSubmitter(Generic[C, T]):
                     break
                 client.assign_sequence(write)
             queue.popleft()
-            parcels.append(single_entry(self._commands, write, acknowledged))
+            pending.append(single_entry(self._commands, write, acknowledged))
             count += 1
             size += write.size
-        return parcels
+        return pending
 
-    def _send_batch(self, leader: str, parcels: Sequence[PendingEntry]) -> None:
+    def _send_batch(self, leader: str, pending: Sequence[PendingEntry]) -> None:
         self._number = number = self._number + 1
-        flight = self._flights[number] = InFlightBatch(leader, parcels, asyncio.get_running_loop().time() + TRY_S)
+        flight = self._flights[number] = InFlightBatch(leader, pending, asyncio.get_running_loop().time() + TRY_S)
         entries = []
-        for parcel in parcels:
-            entries.append(parcel.entry)
-            for write in parcel.writes:
+        for item in pending:
+            entries.append(item.entry)
+            for write in item.writes:
                 write.is_in_flight = True
         around = last_opened_span()
         if (
@@ -371,41 +371,39 @@ class WriteSubmitter(Generic[C, T]):
         """Return the log index and outcome of each write after an attempt."""
         if answer is None:
             return [(write, 0, UNKNOWN) for write in flight]
-        if len(answer.outcomes) != len(flight.parcels):
+        if len(answer.outcomes) != len(flight.pending):
             if answer.leader != flight.leader:
                 self._on_leader(answer.leader)
             return [(write, 0, LOST) for write in flight]
         found: list[tuple[PendingWrite, int, CommandOutcome]] = []
-        for index, (parcel, outcome) in enumerate(
-            zip(flight.parcels, answer.outcomes, strict=True), answer.first_index
-        ):
+        for index, (item, outcome) in enumerate(zip(flight.pending, answer.outcomes, strict=True), answer.first_index):
             try:
-                outcomes = outcomes_of(self._commands, parcel, outcome)
+                outcomes = outcomes_of(self._commands, item, outcome)
             except UNDECODABLE as malformed:
                 log.warning("malformed write response dropped", source=flight.leader, error=str(malformed))
-                outcomes = [UNKNOWN] * len(parcel.writes)
-            found += [(write, index, single) for write, single in zip(parcel.writes, outcomes, strict=True)]
+                outcomes = [UNKNOWN] * len(item.writes)
+            found += [(write, index, single) for write, single in zip(item.writes, outcomes, strict=True)]
         return found
 
     def _all_answered(self, flight: InFlightBatch, answer: Proposed | Submitted) -> bool:
         """Fast path: resolve the writes if all have results. Otherwise do nothing and return False."""
-        outcomes, parcels = answer.outcomes, flight.parcels
-        if len(outcomes) != len(parcels) or set(map(type, outcomes)) != _ANSWERS:
+        outcomes, pending = answer.outcomes, flight.pending
+        if len(outcomes) != len(pending) or set(map(type, outcomes)) != _ANSWERS:
             return False
         every: list[list[T] | None] = []
         try:
-            for parcel, outcome in zip(parcels, outcomes, strict=True):
-                results = self._commands.results(outcome) if len(parcel.writes) > 1 else None  # type: ignore[arg-type]  # checked above
-                if results is not None and len(results) != len(parcel.writes):
+            for item, outcome in zip(pending, outcomes, strict=True):
+                results = self._commands.results(outcome) if len(item.writes) > 1 else None  # type: ignore[arg-type]  # checked above
+                if results is not None and len(results) != len(item.writes):
                     return False
                 every.append(results)
         except UNDECODABLE:
             return False
         drop = self._open.items.pop
-        for number, (parcel, results) in enumerate(zip(parcels, every, strict=True)):
+        for number, (item, results) in enumerate(zip(pending, every, strict=True)):
             if results is not None:
                 self._commands.settled(answer.first_index + number, results)
-            for position, write in enumerate(parcel.writes):
+            for position, write in enumerate(item.writes):
                 drop(write, None)
                 future, client = write.future, write.client
                 if client is not None:
@@ -416,11 +414,11 @@ class WriteSubmitter(Generic[C, T]):
                     future.set_result(results[position])
                 else:
                     self._commands.settle(future, answer.first_index + number, outcomes[number])  # type: ignore[arg-type]
-        if len(parcels) == 1 and len(parcels[0].writes) <= MIN_BATCH:
+        if len(pending) == 1 and len(pending[0].writes) <= MIN_BATCH:
             # Resume callers first, so that their next writes overlap with the local apply.
-            asyncio.get_running_loop().call_soon(self._apply_locally, answer.first_index, [parcels[0].entry])
+            asyncio.get_running_loop().call_soon(self._apply_locally, answer.first_index, [pending[0].entry])
         else:
-            self._applied(answer.first_index, [parcel.entry for parcel in parcels])
+            self._applied(answer.first_index, [item.entry for item in pending])
         return True
 
     def _apply_locally(self, first_index: int, entries: list[bytes]) -> None:

@@ -186,7 +186,7 @@ class WriteAheadLog:
         else:
             on_done(None)
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Start a deferred write immediately if the last write had only one waiter."""
         if self._had_single_waiter and self._waiting and self._in_flight is None:
             self._flush()

@@ -43,9 +43,9 @@ from meshnode.errors import (
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Member, Mesh
 from meshnode.programs.roles import COORDINATOR, MONITOR, Group, Role
-from meshnode.recovery import Category, Helps
+from meshnode.recovery import Category, RetryCondition
 from meshnode.usage import Tally
-from meshnode.workers.ecosystems.messages import AskRole, RoleReply, RunRole
+from meshnode.workers.ecosystems.messages import CallRole, RoleReply, RunRole
 from meshnode.workers.ecosystems.placement import RolePlacement
 from meshnode.workers.ecosystems.role_states import State, read_state, state_of
 from meshnode.workers.ecosystems.statistics import cost_of
@@ -85,7 +85,7 @@ class _Call:
     id: str = field(default_factory=lambda: uuid4().hex)
     parts: list[tuple[Group, State]] = field(default_factory=list)
     begun: dict[tuple[str, str, bytes, int], asyncio.Task[RoleReply]] = field(default_factory=dict)
-    told: list[RoleRun] = field(default_factory=list)
+    records: list[RoleRun] = field(default_factory=list)
 
 
 class EcosystemCalls:
@@ -127,11 +127,11 @@ class EcosystemCalls:
             for pending in call.begun.values():
                 pending.cancel()
             self._notify_monitor(group, call, reply, failure, loop.time() - began)
-        account = _account_of(call.told) if task.accounted else None
+        account = _account_of(call.records) if task.accounted else None
         seconds = loop.time() - began
         return TaskReply(reply.prediction, reply.score, reply.error, seconds, reply.worker, reply.version, account)
 
-    async def call_role(self, message: AskRole, __: Caller) -> RoleReply:
+    async def call_role(self, message: CallRole, __: Caller) -> RoleReply:
         """Handle a call from one role to another, reusing the result if it is a replay."""
         call_id, _, number = message.part.rpartition(".")
         call = self._calls.get(call_id)
@@ -200,7 +200,7 @@ class EcosystemCalls:
         loop = asyncio.get_running_loop()
         record = RoleRun(f"{group.name}.{name}", inputs, loop.time())
         call.parts.append((group, state))
-        call.told.append(record)
+        call.records.append(record)
         task = call.task
         message = RunRole(
             role=record.role,
@@ -259,7 +259,10 @@ class EcosystemCalls:
                 run = replace(message, timeout_s=limit_s)
                 reply = await self._mesh.request(node, run, timeout_s=limit_s + ROUND_TRIP_S)
             except MeshError as error:
-                if isinstance(error, MeshTimeout) or error.helps not in (Helps.ELSEWHERE, Helps.LATER):
+                if isinstance(error, MeshTimeout) or error.helps not in (
+                    RetryCondition.ELSEWHERE,
+                    RetryCondition.LATER,
+                ):
                     placement.ended(node, loop.time() - now)
                     raise
                 placement.refused(node, loop.time(), error)
@@ -300,8 +303,8 @@ class EcosystemCalls:
             "outputs": unpack(reply.prediction) if reply is not None and reply.prediction else None,
             "error": error,
             "seconds": seconds,
-            "usd": sum(record.usd for record in call.told),
-            "roles": [_described(record, names.get(record.node, ""), now) for record in call.told],
+            "usd": sum(record.usd for record in call.records),
+            "roles": [_described(record, names.get(record.node, ""), now) for record in call.records],
         }
         watched = asyncio.get_running_loop().create_task(self._watch(call, group, monitor, pack(seen)))
         self._watched.add(watched)

@@ -39,7 +39,7 @@ class RoleReply(msgspec.Struct, array_like=True, frozen=True):
     skipped: str = ""
 
 
-class AskRole(Request[RoleReply], array_like=True, frozen=True):
+class CallRole(Request[RoleReply], array_like=True, frozen=True):
     """Request from one role to call another, sent to the call's owner. Fails with the role's error.
 
     nth: the number of identical earlier calls from this part, so that a restarted part gets the cached results.

@@ -1,6 +1,6 @@
 """Runs one process per role, as directed by the supervisor.
 
-    supervisor -> Start, Stop -> a pool with one worker -> Started, Ended -> supervisor
+    supervisor -> Start, Stop -> a pool with one worker -> Started, RoleExited -> supervisor
 
 A pool outlives its worker. Tasks are retried after one crash, isolated after the second and failed after the third.
 """
@@ -23,7 +23,15 @@ from meshnode.programs.roles import Group, Role, leaves
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.ecosystems.messages import RunRole
 from meshnode.workers.ecosystems.statistics import RoleStatistics
-from meshnode.workers.ecosystems.supervisor import Ended, Event, RestartRequested, RoleSupervisor, Start, Started, Stop
+from meshnode.workers.ecosystems.supervisor import (
+    Event,
+    RestartRequested,
+    RoleExited,
+    RoleSupervisor,
+    Start,
+    Started,
+    Stop,
+)
 from meshnode.workers.jobs import NoWorker
 from meshnode.workers.protocol import Task
 
@@ -187,7 +195,7 @@ class RoleProcesses:
             local.task = None
             if why := local.lost:  # meanwhile
                 local.lost = ""
-                self._step(local.supervisor, Ended(path, why))
+                self._step(local.supervisor, RoleExited(path, why))
 
     def describe(self) -> list[dict[str, Any]]:
         """Return the status of each local role as plain values."""
@@ -231,7 +239,7 @@ class RoleProcesses:
             self._timers[supervisor] = loop.call_at(supervisor.due, self._step, supervisor, None)
 
     async def _start(self, path: str, local: _LocalRole) -> None:
-        event: Event = Ended(path, "was stopped as it started")
+        event: Event = RoleExited(path, "was stopped as it started")
         try:
             if local.pool is None:
                 pool = self._make_pool(local.role, lambda why: self._ended(path, local, why))
@@ -241,10 +249,10 @@ class RoleProcesses:
                     pool.set_variables(self._variables)
             else:
                 await local.pool.reload()
-            event = Ended(path, local.lost) if local.lost else Started(path)
+            event = RoleExited(path, local.lost) if local.lost else Started(path)
         except MeshError as error:
             log.warning("role failed to start", role=path, error=str(error))
-            event = Ended(path, str(error))
+            event = RoleExited(path, str(error))
         finally:
             local.task, local.lost = None, ""
             self._step(local.supervisor, event)
@@ -254,7 +262,7 @@ class RoleProcesses:
             local.lost = why
             return
         log.warning("a role ended", role=path, why=why)
-        self._step(local.supervisor, Ended(path, why))
+        self._step(local.supervisor, RoleExited(path, why))
 
 
 def _fitting(group: Group, me: Member) -> Group:

@@ -27,11 +27,11 @@ from meshnode.programs.tasks.tool_calls import call_tool, once_known
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.calls import EcosystemCalls
-from meshnode.workers.ecosystems.messages import AskRole, GetRoleStatus, RestartRole, RoleReply, RunRole
+from meshnode.workers.ecosystems.messages import CallRole, GetRoleStatus, RestartRole, RoleReply, RunRole
 from meshnode.workers.ecosystems.role_processes import RoleProcesses
 from meshnode.workers.jobs import Limits
 from meshnode.workers.pool import WorkerPool
-from meshnode.workers.program_session import ASK_ROLE
+from meshnode.workers.program_session import CALL_ROLE
 from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class Ecosystems:
         self._pushing: VariablePusher | None = None  # pushes variables to the roles
         mesh.serve(RunTask, self.run)
         mesh.serve(RunRole, self._run_role)
-        mesh.serve(AskRole, lambda message, caller: self._calls.call_role(message, caller))
+        mesh.serve(CallRole, lambda message, caller: self._calls.call_role(message, caller))
         mesh.serve(GetRoleStatus, lambda _, __: self.describe())
         mesh.serve(RestartRole, lambda message, _: self._hosting.restart(message.path))
 
@@ -292,13 +292,13 @@ class Ecosystems:
 
     async def _route_call(self, name: str, args: dict[str, Any], task: Task) -> Any:
         """Route a local role's tool call to the caller, or its role call to the call's owner."""
-        if name != ASK_ROLE:
+        if name != CALL_ROLE:
             owner = task.caller or self._mesh.me.node_id
             return await once_known(
                 self._mesh, owner, lambda: call_tool(self._mesh, owner, name, args, timeout_s=task.timeout_s)
             )
         call_owner, _, part = task.session.partition("/")
-        message = AskRole(part, args["role"], args["inputs"], args["nth"])
+        message = CallRole(part, args["role"], args["inputs"], args["nth"])
         with self._spans.span(f"ask {args['role']}", _context(task)) if self._spans is not None else nullcontext():
             reply: RoleReply = await once_known(
                 self._mesh, call_owner, lambda: self._mesh.request(call_owner, message, timeout_s=task.timeout_s)

@@ -46,7 +46,7 @@ class Started:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class RoleExited:
     """Event: a role's process exited, was stopped or failed to start."""
 
     role: str
@@ -62,19 +62,19 @@ class RestartRequested:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start a role; `Started` or `Ended` follows."""
+    """Start a role; `Started` or `RoleExited` follows."""
 
     role: str
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Stop a running or starting role; `Ended` follows."""
+    """Stop a running or starting role; `RoleExited` follows."""
 
     role: str
 
 
-Event: TypeAlias = Started | Ended | RestartRequested
+Event: TypeAlias = Started | RoleExited | RestartRequested
 Effect: TypeAlias = Start | Stop
 
 
@@ -90,7 +90,7 @@ class _Child:
     needed: bool
     parent: _Branch | None
     due: float = -math.inf
-    doomed: bool = False  # marked for stop and restart
+    must_restart: bool = False  # marked for stop and restart
     resting: bool = False
     cooldowns: int = 0
     restarts: int = 0
@@ -160,7 +160,7 @@ class RoleSupervisor:
                 leaf = self._leaves[role]
                 if leaf.state == "starting":
                     leaf.state, leaf.trouble = "up", ""
-            case Ended(role, why):
+            case RoleExited(role, why):
                 self._ended(self._leaves[role], why)
             case RestartRequested(role):
                 self._restart(role)
@@ -184,14 +184,14 @@ class RoleSupervisor:
 
     def _ended(self, leaf: _Leaf, why: str) -> None:
         was_wanted = leaf.state in ("starting", "up") and not self._is_ending(leaf)
-        leaf.state, leaf.doomed = "down", False
+        leaf.state, leaf.must_restart = "down", False
         if was_wanted:
             leaf.trouble = why
             self._count(leaf, why)
 
     def _is_ending(self, child: _Leaf | _Branch) -> bool:
         """Whether the child or an ancestor is being stopped."""
-        return child.doomed or any(branch.doomed or branch.failed for branch in _ancestors(child))
+        return child.must_restart or any(branch.must_restart or branch.failed for branch in _ancestors(child))
 
     def _count(self, child: _Leaf | _Branch, why: str) -> None:
         """Handle an unexpected exit: schedule a restart or escalate."""
@@ -216,7 +216,7 @@ class RoleSupervisor:
         if not child.needed:
             return
         for other in self._bound_to(child, branch):
-            other.doomed = not other.is_down
+            other.must_restart = not other.is_down
 
     @staticmethod
     def _bound_to(child: _Leaf | _Branch, branch: _Branch) -> list[_Leaf | _Branch]:
@@ -246,7 +246,7 @@ class RoleSupervisor:
                 if isinstance(child, _Branch):
                     child.losses.clear()
             if is_below and isinstance(child, _Leaf):
-                child.doomed = not child.is_down
+                child.must_restart = not child.is_down
                 child.restarts += 1
 
     # Effects.
@@ -261,11 +261,11 @@ class RoleSupervisor:
     def _reconcile(self, branch: _Branch) -> Iterator[Effect]:
         """Reconcile a branch: perform pending stops, then start the roles that are due."""
         for child in reversed(branch.children):
-            if child.doomed or branch.failed:
+            if child.must_restart or branch.failed:
                 if not child.is_down:
                     yield from self._end(child)
                     return  # one at a time
-                child.doomed = False
+                child.must_restart = False
         if self._now < branch.due:
             return
         branch.resting, branch.begun = False, True

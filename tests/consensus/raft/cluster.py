@@ -202,7 +202,7 @@ class Cluster:
         """Let this node's timeout pass first, and the election run its course."""
         chosen = self.nodes[node_id]
         for each in self.nodes.values():
-            each.core.state.heard_at = min(each.core.state.heard_at, each.core.state.now - T)
+            each.core.state.last_contact_at = min(each.core.state.last_contact_at, each.core.state.now - T)
         chosen.expire()
         self.settle()
         assert chosen.core.role is Role.LEADER

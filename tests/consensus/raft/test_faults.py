@@ -264,7 +264,7 @@ def test_fault_13_a_node_campaigns_under_the_newest_configuration_it_has() -> No
     cluster.isolate("a")
     b = cluster["b"]
     assert b.core.configuration.outgoing == tuple("abc")
-    b.core.state.heard_at -= T
+    b.core.state.last_contact_at -= T
     b.take()
     b.expire()
     assert {to for to, message in b.take() if isinstance(message, PreVote)} == set("acde")

@@ -103,8 +103,8 @@ def test_late_rejection_is_not_mistaken_for_log_loss() -> None:
     a = cluster["a"]
     peer = a.core.state.leadership.progress["c"]  # type: ignore[union-attr]
 
-    def refuse(heard_round: int) -> list[Any]:
-        return a.step("c", AppendReject(a.core.term, peer.next_index - 1, 1, 1, heard_round))
+    def refuse(acked_round: int) -> list[Any]:
+        return a.step("c", AppendReject(a.core.term, peer.next_index - 1, 1, 1, acked_round))
 
     assert refuse(peer.matched_round) == []
     a.core.state.leadership.round = peer.matched_round + 1  # type: ignore[union-attr]

@@ -14,7 +14,7 @@ import pytest
 
 from meshnode import Config, Node
 from meshnode.cli import doctor
-from meshnode.cluster.membership.messages import Alive, JoinAnswer, JoinRequest, Record, decode_datagram, encode
+from meshnode.cluster.membership.messages import Alive, JoinRequest, JoinResponse, Record, decode_datagram, encode
 from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
@@ -170,7 +170,7 @@ class LateClock(asyncio.DatagramProtocol):
         assert isinstance(request, JoinRequest)
         record = Record(node_id="a" * 32, name="late", incarnation=1, address=self.address, started=1)
         clock_ms = int((time.time() - 120) * 1000)
-        answer = JoinAnswer(request.nonce, "m", encode(Alive(record)), None, clock_ms)
+        answer = JoinResponse(request.nonce, "m", encode(Alive(record)), None, clock_ms)
         self.transport.sendto(PlainEnvelope().seal(encode(answer), None), addr)
 
 

@@ -7,13 +7,13 @@ import pytest
 
 from meshnode.cli import table_output
 from meshnode.errors import ConfigError
-from meshnode.evaluation.stored_row import KeptRow
+from meshnode.evaluation.stored_row import StoredRow
 
 
 def write(path, pairs, *, scored=False):
     with closing(table_output.TableOutput(path, scored=scored)) as table:
         for index, (example, prediction) in enumerate(pairs):
-            table.add(KeptRow(index=index, score=1.0, example=example, prediction=prediction))
+            table.add(StoredRow(index=index, score=1.0, example=example, prediction=prediction))
         assert not path.exists()
         table.commit()
     return path

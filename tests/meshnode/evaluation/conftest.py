@@ -22,4 +22,4 @@ async def quiet_loop() -> AsyncIterator[None]:
 
 @pytest.fixture(autouse=True)
 def little_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_tracker, "AUTO_PATIENCE_S", 0.1)
+    monkeypatch.setattr(node_tracker, "AUTO_STARVATION_TIMEOUT_S", 0.1)

@@ -65,7 +65,7 @@ class Simulation:
         self.workers = {worker.name: worker for worker in workers}
         self.faults = faults
         self.poison = poison
-        self.limits = limits or SchedulerLimits(max_losses=1000, patience_ticks=10_000)
+        self.limits = limits or SchedulerLimits(max_losses=1000, starvation_ticks=10_000)
         self.plan = Plan(self.limits, random.Random(seed + 1))
         self.examples = examples
         self.outcomes: dict[int, Effect] = {}

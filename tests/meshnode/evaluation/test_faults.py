@@ -160,7 +160,7 @@ async def test_a_node_that_can_not_build_the_program_is_named_in_the_result() ->
 
 
 async def test_distributed_gives_up_when_no_peer_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_tracker, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(node_tracker, "STARVATION_TIMEOUT_S", 0.1)
     mesh, nodes = mesh_of(1, double, delay_s=0.002)
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(100), distributed=True))
     await until(lambda: sum(nodes[0].seen.values()) > 10)

@@ -19,11 +19,11 @@ from meshnode.models.limits.accounts import fields_of, read_budget, read_rules, 
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
-from meshnode.models.limits.spend_records import Spending, SpendTotal, Spent
+from meshnode.models.limits.spend_records import GetSpend, Spending, SpendTotal
 from meshnode.models.request_types import Call, Origin, Usage
 from meshnode.node import Node
 from meshnode.programs.app import load_app
-from meshnode.recovery import Category, Helps
+from meshnode.recovery import Category, RetryCondition
 from meshnode.runs import load, newest
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.messages import FeedPart
@@ -113,7 +113,7 @@ async def test_exhausted_budget_is_distinct_from_a_vendor_402() -> None:
             for node in nodes:
                 with pytest.raises(BudgetUsedUp, match=r"the budget of gpt is used up .* raise the budget") as raised:
                     await node.models.chat("gpt", "hi")
-                assert (raised.value.category, raised.value.helps) == (Category.SETTING, Helps.PERSON)
+                assert (raised.value.category, raised.value.helps) == (Category.SETTING, RetryCondition.PERSON)
                 with pytest.raises(BudgetUsedUp):
                     await anext(node.models.stream("gpt", "hi"))
             stub.answer_by(whole(402, {"error": {"message": "Insufficient Balance", "code": "invalid_request_error"}}))
@@ -357,7 +357,7 @@ async def test_spending_survives_restarts(tmp_path: Path) -> None:
         for runs in (1, 2):
             async with mesh(models, data_dir=tmp_path) as (node,):
                 await node.models.ask(call(program="qa"))
-                (found,) = await node.mesh.request(node.node_id, Spent("program", time.time() - 60))
+                (found,) = await node.mesh.request(node.node_id, GetSpend("program", time.time() - 60))
                 assert (found.name, found.calls, found.prompt, found.completion) == ("qa", runs, 9 * runs, 2 * runs)
                 assert found.money == 13_000 * runs
 

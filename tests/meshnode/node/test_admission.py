@@ -9,7 +9,7 @@ import pytest
 import meshnode
 from meshnode.core.serialization import pack, unpack
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.models.remote_endpoints import AskModel
+from meshnode.models.remote_endpoints import ModelRequest
 from meshnode.models.request_types import Call
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
@@ -41,7 +41,7 @@ async def test_a_starting_node_rejects_work_with_a_retryable_error(step, stub, t
     app.program("echo")(lambda: lambda inputs: inputs)
     app.handler("ping")(lambda _args, _context: "pong")
     task = RunTask("echo", pack({"x": 1}))
-    chat = AskModel(Call("small", "chat", b'{"model": "small", "messages": []}'))
+    chat = ModelRequest(Call("small", "chat", b'{"model": "small", "messages": []}'))
     paused, resume, original = asyncio.Event(), asyncio.Event(), getattr(*step)
 
     async def pause(*args, **kwargs):

@@ -15,7 +15,7 @@ from channels import outbox
 from channels.direct_handshake import TOKEN_BYTES, Ticket, dial
 from channels.router import Router
 from meshnode.node.direct_links import LinkNegotiator
-from meshnode.state.replication.messages import Locate
+from meshnode.state.replication.messages import LocateLeader
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
 from tests.waiting import until
@@ -91,7 +91,7 @@ async def test_coordination_channel_gets_its_own_link(nodes: Nodes) -> None:
 
     async def ask(times: int) -> None:
         for _ in range(times):
-            assert (await client.mesh.request("server", Locate())).leader == server.node_id
+            assert (await client.mesh.request("server", LocateLeader())).leader == server.node_id
 
     while client.status()["channels"]["coordination"]["short_ways"] == 0:
         await ask(25)

@@ -13,7 +13,7 @@ from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import Spending
 from meshnode.node.controllers.routes import AdviceRoutes
-from meshnode.optimisation.demos.select import Recent
+from meshnode.optimisation.demos.select import GetRecentRounds
 from meshnode.server.app import build
 from meshnode.server.http_server import HttpServer, listen
 from meshnode.state.variables import Variables
@@ -60,7 +60,7 @@ class Alone:
         return lambda: self.subscribed.pop(kind, None) and None
 
     async def request(self, peer: str, message: Any, *, timeout_s: float) -> Any:
-        if peer == self.me.node_id and isinstance(message, Recent):
+        if peer == self.me.node_id and isinstance(message, GetRecentRounds):
             return []
         raise Unreachable("nobody is here")
 

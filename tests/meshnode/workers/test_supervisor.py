@@ -45,7 +45,7 @@ class Puppet:
         if self._stage.living.pop(self.name, None) is not None:
             self._stage.exited(self.name, how)
 
-    def vitals(self) -> None:
+    def read_stats(self) -> None:
         return None
 
     @property
@@ -293,7 +293,7 @@ async def test_stuck_worker_exits_first_when_memory_is_low(
     monkeypatch.setattr(supervisor, "STUCK_S", 0.0)
     monkeypatch.setattr(supervisor, "free_bytes", lambda: 1 << 20)
     worker = stage.living["worker-1"]
-    monkeypatch.setattr(worker, "vitals", lambda: WorkerProcessStats("S", 0, 2 << 20))
+    monkeypatch.setattr(worker, "read_stats", lambda: WorkerProcessStats("S", 0, 2 << 20))
     job = await late(pool, worker)
     neighbour = asyncio.ensure_future(pool.run(task("echo")))
     await until(lambda: len(worker.jobs) == 2)

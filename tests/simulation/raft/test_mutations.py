@@ -71,12 +71,12 @@ def truncate_on_overlap(patch: Patch) -> None:
 
 
 def serve_reads_without_a_quorum(patch: Patch) -> None:
-    def ask(state: State) -> None:
+    def request_confirmation(state: State) -> None:
         waiting, state.waiting_reads = state.waiting_reads, []
         if waiting:
             state.out.append(ReadReady(waiting, state.commit_index))
 
-    patch.setattr(reads, "ask", ask)
+    patch.setattr(reads, "request_confirmation", request_confirmation)
 
 
 def serve_reads_before_an_entry_of_the_own_term(patch: Patch) -> None:
@@ -91,7 +91,7 @@ def vote_against_a_lease(patch: Patch) -> None:
 def take_a_broken_link_for_a_death(patch: Patch) -> None:
     """Campaign early although the leader may be alive and hold a lease."""
     for module in (election, roles):
-        patch.setattr(module, "patience", lambda state: 1 if state.is_leader_link_lost else 10)
+        patch.setattr(module, "leader_timeout_ticks", lambda state: 1 if state.is_leader_link_lost else 10)
 
 
 def run_a_retried_command_again(patch: Patch) -> None:

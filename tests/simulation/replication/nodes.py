@@ -42,7 +42,7 @@ class SimulatedStore:
         if not self.is_gone:
             self._disk.order.persist(persist, told)
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         pass
 
     def store_chunk(self, chunk: StoreChunk) -> None:

@@ -13,9 +13,9 @@ from channels.errors import AddressInUse
 from meshnode.cluster.membership.messages import (
     Alive,
     Gossip,
-    JoinAnswer,
-    JoinRefusal,
+    JoinRejection,
     JoinRequest,
+    JoinResponse,
     PushPull,
     Record,
     decode_datagram,
@@ -149,7 +149,7 @@ async def test_seed_rejects_a_node_from_another_mesh() -> None:
             stranger.sendto(request, (host, int(port)))
             answer = await asyncio.get_running_loop().sock_recv(stranger, 2000)
         refusal = decode_datagram(PlainEnvelope().open(answer, None)[0])
-        assert isinstance(refusal, JoinRefusal)
+        assert isinstance(refusal, JoinRejection)
         assert not refusal.retry
         assert "1" * 32 in refusal.reason
 
@@ -346,7 +346,7 @@ async def test_the_answer_to_a_join_is_not_longer_than_the_request() -> None:
             host, _, port = seed.address.rpartition(":")
             stranger.sendto(request, (host, int(port)))
             answer = await asyncio.get_running_loop().sock_recv(stranger, 2000)
-        assert isinstance(decode_datagram(PlainEnvelope().open(answer, None)[0]), JoinAnswer)
+        assert isinstance(decode_datagram(PlainEnvelope().open(answer, None)[0]), JoinResponse)
         assert len(answer) <= len(request)
 
 

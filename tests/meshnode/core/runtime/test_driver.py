@@ -131,13 +131,13 @@ async def test_hurry_wakes_a_sleeping_core() -> None:
     core = Counting()
     ticked: asyncio.Queue[str] = asyncio.Queue()
     driver = Driver(core, ticked.put_nowait, tick_s=0.01, failed=fail, rest=lambda: 100_000)
-    driver.hurry()  # not started: nothing to hurry
+    driver.expedite()  # not started: nothing to hurry
     driver.start()
     assert await asyncio.wait_for(ticked.get(), 60) == "tick 1"
-    driver.hurry()
+    driver.expedite()
     assert await asyncio.wait_for(ticked.get(), 60) == "tick 2"
     await driver.stop()
-    driver.hurry()
+    driver.expedite()
     assert core.ticks == 2
 
 
@@ -149,7 +149,7 @@ def test_hurry_works_when_a_tick_is_already_due() -> None:
         ticked: asyncio.Queue[str] = asyncio.Queue()
         driver = Driver(core, ticked.put_nowait, tick_s=0.0, failed=fail)
         driver.start()
-        driver.hurry()
+        driver.expedite()
         await asyncio.wait_for(ticked.get(), 60)
         await driver.stop()
         return core.ticks

@@ -66,7 +66,7 @@ async def test_closing_cancels_the_youngest_first_and_waits_for_its_cleanup() ->
 
 
 async def test_closing_ends_a_task_that_lost_its_first_cancellation() -> None:
-    supervisor = Supervisor(unexpected, patience_s=0.01)
+    supervisor = Supervisor(unexpected, cancel_timeout_s=0.01)
     started = asyncio.Event()
 
     async def work() -> None:

@@ -353,7 +353,7 @@ def test_nodes_without_the_program_are_excluded_until_none_remain() -> None:
 
 
 def test_starvation_is_reported_once_per_timeout() -> None:
-    plan = plan_of(patience_ticks=3)
+    plan = plan_of(starvation_ticks=3)
     plan.add(0)
     told = [bool(plan.tick()) for _ in range(6)]
     assert told == [False, False, True, False, False, True]

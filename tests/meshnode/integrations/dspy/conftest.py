@@ -29,7 +29,7 @@ from tests.waiting import wait_until
 
 # A busy machine must not trigger hedging or local fallback, because tests count model requests.
 (ForwardScheduler.__init__.__kwdefaults__ or {})["limits"] = dataclasses.replace(
-    LIMITS, hedge_factor=0.0, patience_ticks=6000
+    LIMITS, hedge_factor=0.0, starvation_ticks=6000
 )
 
 APP = "tests.meshnode.integrations.dspy.app:app"

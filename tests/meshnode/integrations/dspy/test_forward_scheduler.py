@@ -99,7 +99,7 @@ async def test_cancelled_forward_frees_its_slot() -> None:
 
 
 async def test_unanswered_forward_falls_back_to_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "WAY_S", -5.5)  # with 2 * 3 s: whatever takes half a second less is silence
+    monkeypatch.setattr(executor, "REPLY_GRACE_S", -5.5)  # with 2 * 3 s: whatever takes half a second less is silence
     nodes = Nodes("a", "b", "c", "d")
     forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     run = await begun(nodes, forwards)

@@ -12,7 +12,7 @@ import pytest
 
 from meshnode.errors import AppError, InvalidInput
 from meshnode.integrations.dspy import codec, state
-from meshnode.integrations.dspy.codec import TAG, NotCarried, decode, encode
+from meshnode.integrations.dspy.codec import TAG, NotSerializable, decode, encode
 from meshnode.integrations.dspy.signatures import signature_as_data, signature_from_data
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.integrations.dspy.worker import CALL, REPLY, ServedProgram
@@ -212,7 +212,7 @@ def test_values_round_trip(value: Any, as_json: bool) -> None:
     ids=["object", "function", "tool", "module", "subclass"],
 )
 def test_unserializable_value_is_reported(value: Any) -> None:
-    with pytest.raises(NotCarried):
+    with pytest.raises(NotSerializable):
         encode(value, classes_of(programs.typed()))
 
 
@@ -263,5 +263,5 @@ def test_hostile_signature_in_a_trace_is_refused(what: str) -> None:
 
 
 def test_signature_with_an_unknown_user_type_is_not_serializable() -> None:
-    with pytest.raises(NotCarried, match="Fact"):
+    with pytest.raises(NotSerializable, match="Fact"):
         signature_as_data(programs.Sorting)

@@ -13,7 +13,7 @@ from meshnode.core.config.node import Config
 from meshnode.errors import MeshTimeout, Unreachable
 from meshnode.mesh import Caller, Member
 from meshnode.models.cache import ENTRY_BYTES, TAG
-from meshnode.models.cache.service import COPIES, CacheLookupResult, GetAnswer, LmCache, PutAnswer
+from meshnode.models.cache.service import COPIES, CacheGet, CacheLookupResult, CachePut, LmCache
 from meshnode.models.cache.store import Store
 from meshnode.node import Node
 
@@ -140,9 +140,9 @@ async def test_oversized_values_are_rejected() -> None:
     client.put(b"no key", b"v")
     await settled(client)
     assert client.statistics()["refused"] == 2
-    answer = net.served["n0"][PutAnswer](PutAnswer(key("a"), bytes(ENTRY_BYTES + 1)), Caller("c", 0.0))
+    answer = net.served["n0"][CachePut](CachePut(key("a"), bytes(ENTRY_BYTES + 1)), Caller("c", 0.0))
     assert not answer.kept
-    net.served["n0"][GetAnswer] = lambda *_: CacheLookupResult(bytes(ENTRY_BYTES + 1))
+    net.served["n0"][CacheGet] = lambda *_: CacheLookupResult(bytes(ENTRY_BYTES + 1))
     assert await client.get(key("a")) is None
     assert node.statistics()["entries"] == 0
 

@@ -20,7 +20,7 @@ import pytest
 from meshnode.errors import ConfigError
 from meshnode.models.embedded import api
 from meshnode.models.embedded.rate_limits import Settings
-from meshnode.models.embedded.server import Running, _listen, run_server, running
+from meshnode.models.embedded.server import RunningServer, _listen, run_server, running
 
 PROMPT = (
     "Docstring: Parse JSON\nModule: json\n\nDocstring: Send two mails\nModule: mail box\n\nDocstring: a mails\nModule:"
@@ -34,7 +34,7 @@ def body(content: Any = PROMPT, **more: Any) -> dict[str, Any]:
 @asynccontextmanager
 async def client_and_server(
     settings: Settings | None = None, key: str = ""
-) -> AsyncIterator[tuple[httpx.AsyncClient, Running]]:
+) -> AsyncIterator[tuple[httpx.AsyncClient, RunningServer]]:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
     # verify=False: loading the CA bundle takes longer than a test.
     async with (

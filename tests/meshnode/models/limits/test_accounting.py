@@ -15,7 +15,7 @@ from meshnode.core.config.node import Config
 from meshnode.models.limits.accounts import server_account
 from meshnode.models.limits.learned_limits import reported_limits
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.spend_records import Spent
+from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.models.request_types import Call, Form, Origin, Usage
 from meshnode.node import Node
@@ -129,7 +129,7 @@ async def test_totals_count_each_request_once_as_nodes_leave_and_return(tmp_path
     shutil.copy(Path(__file__).parents[3] / "compatibility/stored/d75d012/data/spending.db", tmp_path)
 
     async def total(*nodes: Node) -> int:
-        return sum(one.money for one in await mesh_spend(nodes[0].mesh, [n.node_id for n in nodes], Spent(), 10))
+        return sum(one.money for one in await mesh_spend(nodes[0].mesh, [n.node_id for n in nodes], GetSpend(), 10))
 
     async with mesh({}) as (server,):
         config = Config(port=0, http=False, seeds=[server.ready["gossip"]], data_dir=tmp_path, gossip_profile="local")
@@ -145,5 +145,5 @@ async def test_running_node_copies_its_spend_to_a_peer() -> None:
     async with mesh({}, {}) as (spender, peer):
         spender.models.spending.record("m", Origin(user="alice"), Usage(1, 2), 100)
         await until(lambda: not peer.models.spending.database.is_empty)
-        (total,) = await mesh_spend(peer.mesh, [peer.node_id], Spent("user"), 10)
+        (total,) = await mesh_spend(peer.mesh, [peer.node_id], GetSpend("user"), 10)
         assert (total.name, total.calls, total.money) == ("alice", 1, 100)

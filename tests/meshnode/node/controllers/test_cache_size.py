@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnode.node.controllers.cache_size import GROW_S, HELD, MISSED, SAVED, SHRINK_S, CacheSizeController
-from meshnode.node.controllers.proposals import Hold, Proposal
+from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 
 MIB = 2**20
 
@@ -16,7 +16,7 @@ def observe(
     for minute in range(int(seconds // 60) + 1):
         facts = {SAVED: saves * minute, MISSED: misses * minute, HELD: float(held)}
         answer = cache.observe(facts, size, 60.0 * minute)
-        assert not isinstance(answer, Hold)
+        assert not isinstance(answer, UseConfiguredValue)
         found += [answer] if answer is not None else []
     return found
 
@@ -40,4 +40,6 @@ def test_shrinks_after_hours_of_low_use() -> None:
 
 
 def test_holds_without_statistics() -> None:
-    assert CacheSizeController().observe({SAVED: 1.0}, 64 * MIB, 0.0) == Hold("cache statistics are unavailable")
+    assert CacheSizeController().observe({SAVED: 1.0}, 64 * MIB, 0.0) == UseConfiguredValue(
+        "cache statistics are unavailable"
+    )

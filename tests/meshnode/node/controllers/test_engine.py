@@ -11,16 +11,16 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.node.controllers.decision_log import FILE, MAX_DECISIONS, DecisionLog
 from meshnode.node.controllers.engine import ADVICE_S, COOLDOWN_S, DISAGREE_HOLD_S, OPERATOR_COOLDOWN_S, TuningEngine
 from meshnode.node.controllers.parameters import TunableParameter
-from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+from meshnode.node.controllers.proposals import Facts, Proposal, UseConfiguredValue, Value
 
 
 class ScriptedController:
     """A controller that proposes what the test says."""
 
-    def __init__(self, answer: Proposal | Hold | None = None) -> None:
+    def __init__(self, answer: Proposal | UseConfiguredValue | None = None) -> None:
         self.answer = answer
 
-    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         return self.answer
 
 
@@ -162,7 +162,7 @@ def test_hold_restores_the_configured_value() -> None:
     controller = ScriptedController(to(5))
     bench = Bench(controller)
     bench.advance(5)
-    controller.answer = Hold("worker statistics are unavailable")
+    controller.answer = UseConfiguredValue("worker statistics are unavailable")
     bench.advance(5)
     assert (bench.value, bench.note) == (2, "using the configured value: worker statistics are unavailable")
 

@@ -17,7 +17,7 @@ from meshnode.core.config.models import checked
 from meshnode.errors import ConfigError, UnknownMethod
 from meshnode.models import model_groups
 from meshnode.node.controllers.model_choice import ModelChoiceController, fact
-from meshnode.node.controllers.proposals import Hold, Proposal
+from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 from tests.meshnode.models.stub import RecordedRequest, Stub, completion, whole
 from tests.meshnode.models.test_mesh import mesh
 from tests.waiting import until
@@ -52,7 +52,7 @@ def test_the_cheapest_and_quickest_above_the_floor_is_chosen() -> None:
 def test_models_below_the_floor_or_unmeasured_are_not_chosen() -> None:
     assert observed(0.8, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, 0.9)).after == "large"
     assert observed(0.8, small=(5.0, 0.01, 0.9), large=(1.0, 0.0, None)) is None
-    assert observed(0.99, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, None)) == Hold(
+    assert observed(0.99, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, None)) == UseConfiguredValue(
         "no model is known to reach the floor of 0.99: small 0.70, large ?"
     )
 

@@ -9,7 +9,7 @@ from meshnode.node.controllers.decision_log import DecisionLog
 from meshnode.node.controllers.demand_forecast import BIN_S, DAY, DemandForecast
 from meshnode.node.controllers.engine import TuningEngine
 from meshnode.node.controllers.parameters import TunableParameter
-from meshnode.node.controllers.proposals import Hold, Proposal
+from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 from meshnode.node.controllers.worker_count import BUSY, PACE, QUIET_S, THREADS, WAITING, WorkerCountController
 
 NINE = 20_000 * 86_400.0 + 9 * 3600
@@ -60,4 +60,6 @@ def test_extra_worker_must_raise_throughput(gain: float, stays: int) -> None:
 
 
 def test_holds_without_statistics() -> None:
-    assert WorkerCountController().observe({THREADS: 8.0}, 1, 0.0) == Hold("worker statistics are unavailable")
+    assert WorkerCountController().observe({THREADS: 8.0}, 1, 0.0) == UseConfiguredValue(
+        "worker statistics are unavailable"
+    )

@@ -17,7 +17,7 @@ from consensus.bft.node import Persist
 from consensus.machines.rounds import RoundState
 from consensus.selection.agreement import Proof, read
 from meshnode.core.serialization import pack
-from meshnode.optimisation.demos.journal import KEPT_ROUNDS, RoundJournal, SignedMessageLog, SignedMessages
+from meshnode.optimisation.demos.journal import RETAINED_ROUNDS, RoundJournal, SignedMessageLog, SignedMessages
 from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.programs.app import load_app
@@ -183,13 +183,13 @@ def test_finalization_stores_its_certificate_and_the_old_format_is_readable(tmp_
 
 def test_old_round_files_are_pruned_and_active_ones_kept(tmp_path: Path) -> None:
     journal = RoundJournal(tmp_path)
-    for number in range(KEPT_ROUNDS + 5):
+    for number in range(RETAINED_ROUNDS + 5):
         journal.begin(a_task(number))
         journal.signed_log(f"r{number:04}").add(Persist(1, Phase.DUMMY, bytes(32)))
         if number != 1:
             journal.end(f"r{number:04}")
     journal.begin(a_task(9999))
     kept = {path.stem for path in tmp_path.glob("*.signed")}
-    assert len(kept) == KEPT_ROUNDS + 1
+    assert len(kept) == RETAINED_ROUNDS + 1
     assert "r0001" in kept
     assert "r0000" not in kept

@@ -35,12 +35,12 @@ def served() -> Iterator[Served]:
     asyncio.run_coroutine_threadsafe(server.__aenter__(), loop).result()
     try:
         small = {"base": server.base, "model": "org/tiny"}
-        hurry = {"timeout_s": 0.3, "first_token_timeout_s": 0.3, "gap_timeout_s": 0.3}
+        short_timeouts = {"timeout_s": 0.3, "first_token_timeout_s": 0.3, "gap_timeout_s": 0.3}
         # One model per test that breaks its server, so that circuit breakers do not interfere.
-        hurried = {f"hurried-{number}": {**small, **hurry} for number in range(HURRIED)}
+        hurried = {f"hurried-{number}": {**small, **short_timeouts} for number in range(HURRIED)}
         with BlockingMesh(Config(port=0, models={"small": small, **hurried})) as mesh:
             # Fail fast instead of waiting for the server to recover.
-            mesh._node.models._dispatcher.patience = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
+            mesh._node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
             yield Served(mesh, server)
     finally:
         asyncio.run_coroutine_threadsafe(server.die(), loop).result()

@@ -13,7 +13,7 @@ import pytest
 from consensus.machines.values import MAX_TEXT_LENGTH
 from meshnode.errors import UnknownMethod, Unreachable
 from meshnode.mesh import Member
-from meshnode.models.limits.spend_records import SpendTotal, Spent
+from meshnode.models.limits.spend_records import GetSpend, SpendTotal
 from meshnode.server.http_server import HttpServer
 from meshnode.server.status import mesh_status
 from meshnode.server.status.mesh_status import LiveMeshStatus
@@ -231,7 +231,7 @@ async def test_cas_accepts_maximum_length_strings(node: StandIn, client: httpx.A
 
 async def test_spend_can_be_filtered_by_run(node: StandIn, client: httpx.AsyncClient) -> None:
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
-        if not isinstance(message, Spent):
+        if not isinstance(message, GetSpend):
             raise UnknownMethod("an older release does not report spend by source")
         assert (message.by, message.only) == ("run", "mine")
         return [

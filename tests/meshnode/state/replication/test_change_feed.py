@@ -11,7 +11,7 @@ import pytest
 from consensus.machines.composite import Machine
 from meshnode.state.replication import change_feed as module
 from meshnode.state.replication.change_feed import ChangeFeed
-from meshnode.state.replication.messages import FeedPart, Reached
+from meshnode.state.replication.messages import FeedPart, FollowerPosition
 
 
 def indexes(parts: list[FeedPart]) -> list[int]:
@@ -99,7 +99,7 @@ async def test_waiting_reader_ends_the_batching_delay(monkeypatch: pytest.Monkey
 
 async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAUSE_S", 3600.0)
-    monkeypatch.setattr(module, "KEPT", 4)
+    monkeypatch.setattr(module, "RETAINED_ENTRIES", 4)
     monkeypatch.setattr(module, "GROUPED", 1)
     feed = ChangeFeed(Machine(), lambda: "leader")
     feed.add(1, [(1, [b"x"])])
@@ -117,7 +117,7 @@ async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: p
 
 
 def reached(feed: ChangeFeed, index: int, number: int = 3) -> None:
-    feed.reached("me", msgspec.msgpack.encode(Reached(number, index)))
+    feed.reached("me", msgspec.msgpack.encode(FollowerPosition(number, index)))
 
 
 async def test_entries_the_follower_has_are_skipped() -> None:

@@ -11,12 +11,12 @@ from consensus.machines.composite import Machine
 from consensus.raft import client_sessions as clients
 from meshnode.state.replication import feed_follower as module
 from meshnode.state.replication.feed_follower import FeedFollower
-from meshnode.state.replication.messages import FeedPart, Reached
+from meshnode.state.replication.messages import FeedPart, FollowerPosition
 
 OPEN = clients.encode(clients.Open())
 
 
-def following(told: list[Reached], applied: list[int]) -> FeedFollower:
+def following(told: list[FollowerPosition], applied: list[int]) -> FeedFollower:
     mesh: Any = None
     return FeedFollower(
         mesh,
@@ -27,12 +27,12 @@ def following(told: list[Reached], applied: list[int]) -> FeedFollower:
         restored=lambda _: None,
         on_leader_hint=lambda _: None,
         lost=lambda _: None,
-        send_one_way=lambda _, raw: told.append(msgspec.msgpack.decode(raw, type=Reached)),
+        send_one_way=lambda _, raw: told.append(msgspec.msgpack.decode(raw, type=FollowerPosition)),
     )
 
 
 async def test_local_writes_apply_after_their_predecessors() -> None:
-    reports: list[Reached] = []
+    reports: list[FollowerPosition] = []
     applied: list[int] = []
     follower = following(reports, applied)
     follower.wrote(3, [OPEN] * 2)
@@ -48,13 +48,13 @@ async def test_local_writes_apply_after_their_predecessors() -> None:
 
 async def test_progress_reports_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "OWN_PAUSE_S", 3600.0)
-    reports: list[Reached] = []
+    reports: list[FollowerPosition] = []
     follower = following(reports, [])
     follower._source, follower._number = "source", 9
     assert follower.source is None
     for index in range(1, 6):
         follower.wrote(index, [OPEN])
-    assert reports == [Reached(9, 1)]
+    assert reports == [FollowerPosition(9, 1)]
     assert follower.source == "source"
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from meshnode.errors import Unreachable
-from meshnode.state.replication.messages import Locate, RaftView
+from meshnode.state.replication.messages import LocateLeader, RaftView
 from meshnode.state.replication.replica_directory import MAX_LOOKUPS, ReplicaDirectory
 
 NODES = [f"n{number}" for number in range(300)]
@@ -31,7 +31,7 @@ class Others:
         doubted = dict.fromkeys(self.doubted, "suspect")
         return [SimpleNamespace(node_id=node, state=doubted.get(node, "alive"), role="node") for node in (*NODES, "me")]
 
-    async def request(self, node: str, _message: Locate, *, timeout_s: float) -> RaftView:
+    async def request(self, node: str, _message: LocateLeader, *, timeout_s: float) -> RaftView:
         self.asked.append(node)
         if node in self.silent:
             raise Unreachable("it is silent")

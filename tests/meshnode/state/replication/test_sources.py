@@ -12,10 +12,10 @@ from consensus.machines.composite import Machine
 from meshnode.errors import Unreachable
 from meshnode.state.replication.feed_follower import (
     AGAIN_MAX_S,
-    HURRY_S,
     LEADERLESS_S,
     MAX_STREAMS,
     SILENCE_S,
+    URGENT_BACKOFF_S,
     FeedFollower,
 )
 from meshnode.state.replication.messages import FeedPart
@@ -148,9 +148,9 @@ def test_waiting_reader_shortens_the_backoff() -> None:
         await asyncio.sleep(200)
         asked = len(mesh.asked)
         for _ in range(1000):
-            mesh.following.hurry()
+            mesh.following.expedite()
             await asyncio.sleep(0.1)
-        assert 100 / HURRY_S - 2 <= len(mesh.asked) - asked <= 100 / HURRY_S + 20
+        assert 100 / URGENT_BACKOFF_S - 2 <= len(mesh.asked) - asked <= 100 / URGENT_BACKOFF_S + 20
         task.cancel()
 
     mesh.run(work())

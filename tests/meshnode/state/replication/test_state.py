@@ -223,8 +223,8 @@ async def test_large_values_are_compacted_long_before_many_commands(
 
 
 async def test_log_is_compacted_under_light_load(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica_module, "CALM_EVERY", 20)
-    monkeypatch.setattr(replica_module, "CALM_S", 0.0)
+    monkeypatch.setattr(replica_module, "PERIODIC_SNAPSHOT_COMMANDS", 20)
+    monkeypatch.setattr(replica_module, "PERIODIC_SNAPSHOT_S", 0.0)
     await nodes.start("n1", data_dir=tmp_path / "n1")
     await nodes["n1"].variables.register("t", int, 0)
     for number in range(200):

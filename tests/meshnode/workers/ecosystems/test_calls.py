@@ -24,7 +24,7 @@ from meshnode.mesh import Caller, Member
 from meshnode.programs.roles import ecosystem, group_of, role
 from meshnode.usage import Use
 from meshnode.workers.ecosystems.calls import EcosystemCalls
-from meshnode.workers.ecosystems.messages import AskRole, RunRole
+from meshnode.workers.ecosystems.messages import CallRole, RunRole
 
 
 def member(name, **tags):
@@ -40,7 +40,7 @@ class Roles:
     async def ask(self, name, **inputs):
         packed = pack(inputs)
         nth = self.asked[name, packed] = self.asked.get((name, packed), -1) + 1
-        reply = await self.mesh.calls.call_role(AskRole(self.part, name, packed, nth), Caller("", 0.0))
+        reply = await self.mesh.calls.call_role(CallRole(self.part, name, packed, nth), Caller("", 0.0))
         return reply.skipped or unpack(reply.outputs)
 
 
@@ -321,7 +321,7 @@ async def test_a_role_that_does_not_exist_and_a_call_that_is_over_are_refused():
     mesh = Mesh({"e.coordinator": ask_nobody})
     await answered(mesh, PLAIN, {})
     with pytest.raises(Closed):
-        await mesh.calls.call_role(AskRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
+        await mesh.calls.call_role(CallRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
 
 
 async def test_infinite_role_recursion_is_aborted():

@@ -13,8 +13,8 @@ from meshnode.programs.roles import Group, Role, leaves
 from meshnode.workers.ecosystems.supervisor import (
     MAX_COOLDOWN_S,
     MIN_COOLDOWN_S,
-    Ended,
     RestartRequested,
+    RoleExited,
     RoleSupervisor,
     Start,
     Started,
@@ -42,23 +42,23 @@ def starts(*names):
 
 def test_one_for_one_restarts_only_the_exited_role():
     supervisor = running(group("a", "b", "c"))
-    assert supervisor.step(1.0, Ended("e.b", "killed")) == starts("b")
+    assert supervisor.step(1.0, RoleExited("e.b", "killed")) == starts("b")
 
 
 def test_rest_for_one_ends_those_declared_after_it_in_reverse_and_starts_them_in_order():
     supervisor = running(group("a", "b", "c", "d", strategy="rest_for_one"))
-    assert supervisor.step(1.0, Ended("e.b", "killed")) == [Stop("e.d")]
-    assert supervisor.step(1.1, Ended("e.d", "asked to")) == [Stop("e.c")]
-    assert supervisor.step(1.2, Ended("e.c", "asked to")) == starts("b")
+    assert supervisor.step(1.0, RoleExited("e.b", "killed")) == [Stop("e.d")]
+    assert supervisor.step(1.1, RoleExited("e.d", "asked to")) == [Stop("e.c")]
+    assert supervisor.step(1.2, RoleExited("e.c", "asked to")) == starts("b")
     assert supervisor.step(1.3, Started("e.b")) == starts("c")
     assert supervisor.step(1.4, Started("e.c")) == starts("d")
 
 
 def test_one_for_all_ends_all_others_first():
     supervisor = running(group("a", "b", "c", strategy="one_for_all"))
-    assert supervisor.step(1.0, Ended("e.b", "killed")) == [Stop("e.c")]
-    assert supervisor.step(1.1, Ended("e.c", "asked to")) == [Stop("e.a")]
-    assert supervisor.step(1.2, Ended("e.a", "asked to")) == starts("a")
+    assert supervisor.step(1.0, RoleExited("e.b", "killed")) == [Stop("e.c")]
+    assert supervisor.step(1.1, RoleExited("e.c", "asked to")) == [Stop("e.a")]
+    assert supervisor.step(1.2, RoleExited("e.a", "asked to")) == starts("a")
 
 
 def test_with_an_order_a_role_waits_until_those_before_it_are_up():
@@ -71,11 +71,11 @@ def test_with_an_order_a_role_waits_until_those_before_it_are_up():
 def test_exceeding_the_restart_limit_starts_a_cooldown():
     supervisor = running(group("a", "b", restarts=2, within_s=10.0))
     for now in (1.0, 2.0):
-        supervisor.step(now, Ended("e.a", "killed"))
+        supervisor.step(now, RoleExited("e.a", "killed"))
         supervisor.step(supervisor.due if supervisor.due < math.inf else now, None)
         supervisor.step(now + 0.5, Started("e.a"))
-    assert supervisor.step(3.0, Ended("e.a", "killed")) == [Stop("e.b")]
-    assert supervisor.step(3.1, Ended("e.b", "asked to")) == []
+    assert supervisor.step(3.0, RoleExited("e.a", "killed")) == [Stop("e.b")]
+    assert supervisor.step(3.1, RoleExited("e.b", "asked to")) == []
     assert supervisor.status("e.b").state == "resting"
     assert "3 times within 10 s" in supervisor.status("e.b").trouble
     assert supervisor.due == 3.1 + MIN_COOLDOWN_S
@@ -85,15 +85,15 @@ def test_exceeding_the_restart_limit_starts_a_cooldown():
 def test_infrequent_restarts_are_unlimited():
     supervisor = running(group("a", "b", restarts=2, within_s=10.0))
     for now in range(0, 1000, 5):
-        assert supervisor.step(float(now), Ended("e.a", "killed")) in ([], starts("a"))
+        assert supervisor.step(float(now), RoleExited("e.a", "killed")) in ([], starts("a"))
         supervisor.step(now + 1.0, None)
         assert supervisor.step(now + 2.0, Started("e.a")) == []
 
 
 def test_optional_role_cools_down_alone():
     supervisor = running(group("a", "cache", "c", spared=["cache"], restarts=1, strategy="one_for_all"))
-    supervisor.step(1.0, Ended("e.cache", "killed"))
-    assert supervisor.step(1.1, Ended("e.cache", "did not come up")) == []
+    supervisor.step(1.0, RoleExited("e.cache", "killed"))
+    assert supervisor.step(1.1, RoleExited("e.cache", "did not come up")) == []
     assert supervisor.status("e.cache").state == "resting"
     assert [supervisor.status(f"e.{name}").state for name in "ac"] == ["up", "up"]
     assert supervisor.step(1.1 + MIN_COOLDOWN_S, None) == starts("cache")
@@ -103,21 +103,21 @@ def test_failed_ecosystem_escalates_to_its_parent():
     inner = Group(name="e.b", restarts=0, roles=(Role(name="x", program="x"), Role(name="y", program="y")))
     roles = Role(name="a", program="a"), Role(name="b", group=inner), Role(name="c", program="c")
     supervisor = running(Group(name="e", roles=roles, strategy="rest_for_one"))
-    assert supervisor.step(1.0, Ended("e.b.x", "killed")) == [Stop("e.b.y")]
-    assert supervisor.step(1.1, Ended("e.b.y", "asked to")) == [Stop("e.c")]
-    assert supervisor.step(1.2, Ended("e.c", "asked to")) == [Start("e.b.x"), Start("e.b.y")]
+    assert supervisor.step(1.0, RoleExited("e.b.x", "killed")) == [Stop("e.b.y")]
+    assert supervisor.step(1.1, RoleExited("e.b.y", "asked to")) == [Stop("e.c")]
+    assert supervisor.step(1.2, RoleExited("e.c", "asked to")) == [Start("e.b.x"), Start("e.b.y")]
     assert supervisor.status("e.a").state == "up"
 
 
 def test_manual_restart_clears_cooldown_and_replaces_roles():
     supervisor = running(group("a", "b", restarts=0))
-    supervisor.step(1.0, Ended("e.a", "killed"))
-    supervisor.step(1.0, Ended("e.b", "asked to"))
+    supervisor.step(1.0, RoleExited("e.a", "killed"))
+    supervisor.step(1.0, RoleExited("e.b", "asked to"))
     assert supervisor.status("e.a").state == "resting"
     assert supervisor.step(1.5, RestartRequested("e")) == starts("a", "b")
     supervisor.step(1.6, Started("e.a"))
     assert supervisor.step(1.7, RestartRequested("e.a")) == [Stop("e.a")]
-    assert supervisor.step(1.8, Ended("e.a", "asked to")) == starts("a")  # and nothing is counted against it
+    assert supervisor.step(1.8, RoleExited("e.a", "asked to")) == starts("a")  # and nothing is counted against it
 
 
 def random_group(rng, name="e", depth=0):
@@ -145,10 +145,10 @@ def test_invariants_hold_under_random_exits(seed):
                 assert effect.role not in alive, "a second process"
                 alive[effect.role] = False
                 fails = now < calm_from and rng.random() < 0.2
-                event = Ended(effect.role, "did not come up") if fails else Started(effect.role)
+                event = RoleExited(effect.role, "did not come up") if fails else Started(effect.role)
             else:
                 assert effect.role in alive, "nothing to end"
-                event = Ended(effect.role, "asked to")
+                event = RoleExited(effect.role, "asked to")
             under_way.append((now + rng.uniform(0.0, 1.0), event))
 
     perform(supervisor.step(now, None))
@@ -165,13 +165,13 @@ def test_invariants_hold_under_random_exits(seed):
             if event.role not in alive:
                 continue  # it died before that was noticed
         elif due == next_end and alive:
-            event = Ended(rng.choice(sorted(alive)), "killed")
+            event = RoleExited(rng.choice(sorted(alive)), "killed")
             under_way[:] = [one for one in under_way if one[1].role != event.role]
         else:
             event = None
         if isinstance(event, Started):
             alive[event.role] = True
-        elif isinstance(event, Ended):
+        elif isinstance(event, RoleExited):
             del alive[event.role]
         perform(supervisor.step(now, event))
     assert alive == dict.fromkeys((path for path, _ in leaves(tree)), True)
