@@ -36,6 +36,7 @@ DEFERRED = {
     "channels.text": ("msgspec",),
     "meshnode.errors": ("channels.errors",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
+    "meshnode.evaluation.datasets.workbook": ("openpyxl",),
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
     "meshnode.core.host.host_traits": ("psutil",),

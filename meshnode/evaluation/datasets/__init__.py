@@ -3,6 +3,8 @@
     file_source     opens a path or `-`, decompresses it, detects its format and tracks line numbers
     json_reader     JSON Lines, arrays, multi-line values and wrapper objects
     csv_reader      CSV and TSV from spreadsheets in any locale
+    workbook        Excel workbooks
+    summary_rows    warns about a table's rows of units and totals
     columnar        Parquet and Arrow files, and third-party frames, tables and datasets
     column_mapping  renames and converts columns: `question=prompt,answer=gold`
     examples        combines the readers over several files

@@ -18,7 +18,7 @@ from typing import Literal
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
 
-_SAMPLE_LINES = 200
+SAMPLE_LINES = 200
 _QUOTES = "quote any cell that contains a delimiter or a line break"
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs"}
 _HINT = re.compile(r"\s*\"?sep=(.)\"?\s*", re.IGNORECASE)  # Excel's first-line delimiter hint
@@ -46,7 +46,7 @@ def read_table(text: Text, *, has_table_extension: bool) -> Iterator[dict[str, s
     """
     csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
     lines = text.lines()
-    sample = list(itertools.islice(lines, _SAMPLE_LINES))
+    sample = list(itertools.islice(lines, SAMPLE_LINES))
     skipped = 0
     if sample and (hint := _HINT.fullmatch(sample[0])):
         dialect, skipped = _CsvDialect(hint[1]), 1
@@ -65,15 +65,24 @@ def read_table(text: Text, *, has_table_extension: bool) -> Iterator[dict[str, s
         if not any(cell.strip() for cell in row):
             continue
         if not names:
-            if _is_header(row, width):
-                names = [cell.strip().strip("\ufeff") for cell in row]
-                if twice := [name for name, count in Counter(filter(None, names)).items() if count > 1]:
-                    raise _bad_row(text.name, rows, skipped, f"two columns are called {twice[0]!r}; rename one")
+            if is_header(row, width):
+                try:
+                    names = column_names(row)
+                except InvalidInput as error:
+                    raise _bad_row(text.name, rows, skipped, str(error)) from None
             continue
         if any(cell.strip() for cell in row[len(names) :]) or (len(row) == 1 < len(names)):
             detail = f"{len(row)} cells, but {len(names)} columns: {', '.join(filter(None, names))}"
             raise _bad_row(text.name, rows, skipped, f"{detail}; {_QUOTES}")
         yield {name: cell for name, cell in itertools.zip_longest(names, row[: len(names)], fillvalue="") if name}
+
+
+def column_names(header: Sequence[str]) -> list[str]:
+    """Return a header's names, "" for an unnamed column. Raises InvalidInput if one is repeated."""
+    names = [cell.strip().strip("\ufeff") for cell in header]
+    if twice := [name for name, count in Counter(filter(None, names)).items() if count > 1]:
+        raise InvalidInput(f"two columns are called {twice[0]!r}; rename one")
+    return names
 
 
 def _detect_dialect(sample: Sequence[str], name: str, *, has_table_extension: bool) -> _CsvDialect:
@@ -82,7 +91,7 @@ def _detect_dialect(sample: Sequence[str], name: str, *, has_table_extension: bo
     for dialect in map(_dialect_for, _DELIMITERS, itertools.repeat(sample)):
         rows = _sampled(dialect, sample) or []
         if (width := _usual_width(rows)) > 1:
-            header = next((index for index, row in enumerate(rows) if _is_header(row, width)), len(rows))
+            header = next((index for index, row in enumerate(rows) if is_header(row, width)), len(rows))
             table = rows[header:]
             alike = sum(len(row) == width for row in table)
             fits[dialect] = alike == len(table), alike / len(rows)
@@ -119,7 +128,7 @@ def _sampled(dialect: _CsvDialect, sample: Sequence[str]) -> list[list[str]] | N
         rows.extend(row for row in reader if any(cell.strip() for cell in row))
     except csv.Error:
         # Only the last row of a truncated sample may end inside a cell.
-        if reader.line_num < len(sample) or len(sample) < _SAMPLE_LINES:  # type: ignore[attr-defined]
+        if reader.line_num < len(sample) or len(sample) < SAMPLE_LINES:  # type: ignore[attr-defined]
             return None
     return rows
 
@@ -130,7 +139,7 @@ def _usual_width(rows: Sequence[Sequence[str]] | None) -> int:
     return max(widths, key=lambda width: (widths[width], width > 1), default=1)
 
 
-def _is_header(row: Sequence[str], width: int) -> bool:
+def is_header(row: Sequence[str], width: int) -> bool:
     """Return whether a row is a header: full width and without gaps, apart from pandas' unnamed index."""
     filled = [bool(cell.strip()) for cell in row]
     first, last = filled.index(True), len(filled) - filled[::-1].index(True)

@@ -16,6 +16,8 @@ from meshnode.evaluation.datasets.columnar import read_columnar
 from meshnode.evaluation.datasets.csv_reader import read_table
 from meshnode.evaluation.datasets.file_source import STANDARD_INPUT, Source, opened
 from meshnode.evaluation.datasets.json_reader import read_json
+from meshnode.evaluation.datasets.summary_rows import warn_of_summary_rows
+from meshnode.evaluation.datasets.workbook import read_workbook
 
 _JSON = frozenset({".jsonl", ".ndjson", ".json", ".jsonlines"})
 _TABLES = frozenset({".csv", ".tsv", ".tab"})
@@ -50,7 +52,7 @@ class DataFiles(Iterable[dict[str, Any]]):
 
 
 def read_examples(*paths: str | Path, columns: Columns | None = None) -> DataFiles:
-    """The examples of data files: JSON, CSV, TSV, Parquet or Arrow, compressed or not; `-` is standard input.
+    """The examples of data files: JSON, CSV, TSV, Excel, Parquet or Arrow, compressed or not; `-` is standard input.
 
     A path may be a pattern: "data/*.csv". `columns` maps names: `{"question": "prompt"}` or "question=prompt".
     """
@@ -63,6 +65,9 @@ def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
         if source.is_parquet or source.is_arrow:
             yield from read_columnar(source)
             return
+        if source.is_workbook:
+            yield from warn_of_summary_rows(read_workbook(source), source.name)
+            return
         source.refuse_other_kinds()
         if _is_json(source):
             with source.text() as text:
@@ -73,7 +78,7 @@ def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
             line = 'python -c "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin)))"'
             raise InvalidInput(f"{source.name}: YAML; convert it: {line} < {path} > {Path(path).stem}.json")
         with source.text(page_of(source), newline="") as text:
-            yield from read_table(text, has_table_extension=suffix in _TABLES)
+            yield from warn_of_summary_rows(read_table(text, has_table_extension=suffix in _TABLES), source.name)
 
 
 def _is_json(source: Source) -> bool:

@@ -25,18 +25,19 @@ _PACKED: tuple[tuple[bytes, Any], ...] = ((b"\x1f\x8b", gzip.open), (b"BZh", bz2
 _DAMAGED = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
 
 _BY_PANDAS = "python -c \"import pandas; pandas.read_{0}('{{file}}').to_csv('{{stem}}.csv', index=False)\""
+_SAVE_AS_XLSX = "save it as {stem}.xlsx in a spreadsheet program"
 #: Unsupported binary formats: (magic bytes, description, conversion command).
 _OTHERS = (
     (b"PK\x03\x04", "a zip archive", "unzip -p {file} > {stem}"),
     (b"(\xb5/\xfd", "compressed with zstd", "zstd -d {file}"),
-    (b"\xd0\xcf\x11\xe0", "an old Excel workbook", _BY_PANDAS.format("excel")),
+    (b"\xd0\xcf\x11\xe0", "an old Excel workbook, or one with a password", _SAVE_AS_XLSX),
     (b"SQLite format 3", "an SQLite database", "sqlite3 -csv -header {file} 'select * from NAME' > {stem}.csv"),
     (b"ORC", "an ORC file", _BY_PANDAS.format("orc")),
     (b"FEA1", "a Feather file", _BY_PANDAS.format("feather")),
 )
 _WITHIN_ZIP = (
-    (b"xl/", "an Excel workbook", _BY_PANDAS.format("excel")),
-    (b"opendocument.spreadsheet", "an OpenDocument spreadsheet", _BY_PANDAS.format("excel")),
+    (b"xl/workbook.bin", "a binary Excel workbook", _SAVE_AS_XLSX),
+    (b"opendocument.spreadsheet", "an OpenDocument spreadsheet", _SAVE_AS_XLSX),
 )
 
 
@@ -59,6 +60,12 @@ class Source:
     def is_arrow(self) -> bool:
         """Whether it is Arrow's file or stream format; Hugging Face keeps data sets in the latter."""
         return self.head.startswith((b"ARROW1", b"\xff\xff\xff\xff"))
+
+    @property
+    def is_workbook(self) -> bool:
+        """Whether it is an Excel workbook in the XML format."""
+        is_named = self.path.suffix.lower() in (".xlsx", ".xlsm") or b"xl/" in self.head
+        return self.head.startswith(b"PK\x03\x04") and is_named and not any(one[0] in self.head for one in _WITHIN_ZIP)
 
     def refuse_other_kinds(self) -> None:
         """Raise InvalidInput, with a conversion command, for an unsupported binary format."""

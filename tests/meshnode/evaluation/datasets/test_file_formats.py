@@ -147,7 +147,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("break.csv", "question,answer\na,b\nc\nd,e\nf,g\n", "line 3: 1 cells, but 2 columns"),
         ("prose.txt", "What is this?\nA text.\n", "neither JSON nor a table"),
         ("list.yaml", "- question: a\n  answer: b\n", "YAML; convert it: python -c .* > list.json"),
-        ("book.xls", b"\xd0\xcf\x11\xe0" + bytes(99), r"old Excel workbook; convert it: .*read_excel.*'book.csv'"),
+        ("book.xls", b"\xd0\xcf\x11\xe0" + bytes(99), "old Excel workbook.* save it as book.xlsx"),
         ("data.zst", b"(\xb5/\xfd" + bytes(99), "compressed with zstd; convert it: zstd -d"),
         ("cut.jsonl.gz", gzip.compress(LINES.encode())[:-12], ": damaged or truncated"),
         ("header.csv", "question,answer\n", "the file contains no examples"),
@@ -163,7 +163,7 @@ def test_unreadable_files_are_rejected_with_the_cause(
 
 
 def test_archives_are_identified_by_content(tmp_path: Path) -> None:
-    for inside, told in (("xl/workbook.xml", "an Excel workbook"), ("data.jsonl", "a zip archive; .* unzip -p")):
+    for inside, told in (("xl/workbook.xml", "damaged Excel workbook"), ("data.jsonl", "a zip archive; .* unzip -p")):
         with zipfile.ZipFile(tmp_path / "packed", "w") as archive:
             archive.writestr(inside, LINES)
         with pytest.raises(InvalidInput, match=told):

@@ -1,0 +1,105 @@
+"""Reads examples from an Excel workbook (.xlsx) with openpyxl. Cells become strings, as in a CSV file."""
+
+from __future__ import annotations
+
+import datetime
+import io
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import closing
+from importlib import import_module
+from itertools import chain, islice
+from typing import Any
+
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets.code_pages import DataWarning
+from meshnode.evaluation.datasets.csv_reader import SAMPLE_LINES, column_names, is_header
+from meshnode.evaluation.datasets.file_source import Source
+
+_PADDED = re.compile(r"0+(?:\.(0+))?")
+_PERCENT = re.compile(r"0(?:\.0+)?%")
+
+
+def read_workbook(source: Source) -> Iterator[dict[str, str]]:
+    """Yield the rows of the first visible sheet that has any. Raises InvalidInput."""
+    openpyxl = import_module("openpyxl")  # slow to import
+    # A zip archive is read from its end, which a pipe cannot do.
+    file = source.stream if source.stream.seekable() and not source.packed else io.BytesIO(source.stream.read())
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", module="openpyxl")  # about styles and extensions that it does not keep
+            values, formulas = (
+                openpyxl.load_workbook(file, read_only=True, data_only=data_only) for data_only in (True, False)
+            )
+        with closing(values), closing(formulas):
+            sheets = [one for one in values.worksheets if one.sheet_state == "visible" and _has_cells(one)]
+            if len(sheets) > 1:
+                others = ", ".join(repr(one.title) for one in sheets[1:])
+                message = f"{source.name}: reading the sheet {sheets[0].title!r}, not {others}; move another one first"
+                warnings.warn(message, DataWarning, stacklevel=1)
+            for sheet in sheets[:1]:
+                yield from _examples(_rows(sheet, formulas[sheet.title]))
+    except InvalidInput as error:
+        raise InvalidInput(f"{source.name}: {error}") from None
+    except Exception as error:  # openpyxl passes on whatever its zip and XML readers raise
+        raise InvalidInput(f"{source.name}: damaged Excel workbook ({error}); save it again as .xlsx") from None
+
+
+def _has_cells(sheet: Any) -> bool:
+    sheet.reset_dimensions()  # some writers record a wrong size, which would drop rows
+    return any(value is not None for row in sheet.iter_rows(values_only=True) for value in row)
+
+
+def _rows(sheet: Any, formulas: Any) -> Iterator[tuple[int, list[str]]]:
+    """Yield each non-blank row with its number."""
+    formulas.reset_dimensions()
+    written = enumerate(formulas.iter_rows(), 1)  # advanced only to explain a cell without a value
+    for number, cells in enumerate(sheet.iter_rows(), 1):
+        if blanks := [cell for cell in cells if cell.value is None and cell.data_type == "n" and hasattr(cell, "row")]:
+            row = next(row for at, row in written if at == number)
+            if unsaved := next((cell for cell in blanks if row[cell.column - 1].data_type == "f"), None):
+                raise InvalidInput(
+                    f"the formula in {unsaved.coordinate} has no stored result; open the workbook and save it again"
+                )
+        if failed := next((cell for cell in cells if cell.data_type == "e"), None):
+            warnings.warn(f"the workbook has cells with the error {failed.value}", DataWarning, stacklevel=1)
+        texts = [_text_of(cell.value, cell.number_format or "") for cell in cells]
+        while texts and not texts[-1].strip():
+            texts.pop()
+        if texts:
+            yield number, texts
+
+
+def _examples(rows: Iterator[tuple[int, list[str]]]) -> Iterator[dict[str, str]]:
+    sample = list(islice(rows, SAMPLE_LINES))
+    width = min(2, max((len(row) for _, row in sample), default=1))  # a title has one cell
+    start = next((at for at, (_, row) in enumerate(sample) if is_header(row, width)), None)
+    if start is None:
+        raise InvalidInput("no row names all columns; add a header row")
+    names = column_names(sample[start][1])
+    for number, row in chain(sample[start + 1 :], rows):
+        if len(row) > len(names):
+            raise InvalidInput(f"row {number} has a cell beyond the columns {', '.join(names)}; give it a header")
+        yield {name: row[at] if at < len(row) else "" for at, name in enumerate(names) if name}
+
+
+def _text_of(value: Any, number_format: str) -> str:
+    """Return a cell as it was typed. A format adds zeros or a percent sign, but never rounds."""
+    if value is None:
+        return ""
+    if isinstance(value, bool):
+        return str(value).upper()
+    if isinstance(value, datetime.datetime):
+        return value.isoformat(" ").removesuffix(" 00:00:00")
+    if isinstance(value, str):
+        return value.replace("_x000D_", "\r")
+    if not isinstance(value, int | float):
+        return str(value)
+    if _PERCENT.fullmatch(number_format):
+        return f"{100 * value:.15g}%"
+    if padded := _PADDED.fullmatch(number_format):
+        text = f"{value:0{len(number_format) + (value < 0)}.{len(padded[1] or '')}f}"
+        if float(text) == value:
+            return text
+    return str(value) if isinstance(value, int) else f"{value:.15g}"  # Excel keeps 15 digits
