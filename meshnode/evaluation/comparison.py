@@ -1,29 +1,21 @@
 """Compares two runs: which examples improved or regressed, and whether the difference is significant.
 
-Examples are paired by content, so the datasets may differ in order and size. The confidence interval of the mean paired
-difference uses the bootstrap (Efron and Tibshirani, An Introduction to the Bootstrap, chapter 13) up to `EXACT` pairs,
-and the normal approximation above that.
+Examples are paired by content, so the datasets may differ in order and size. See `intervals` for the tests.
 """
 
 from __future__ import annotations
 
 import difflib
-import random
-from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
-from statistics import NormalDist, fmean, stdev
-from typing import Any, Literal, TypeAlias
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Mapping
+from statistics import fmean
+from typing import Any
 
 import msgspec
 
 from meshnode.core.text.json_text import to_json
+from meshnode.evaluation.intervals import Method, paired_difference
 from meshnode.evaluation.store.runs import Scored
-
-EXACT = 500
-RESAMPLES = 1000
-LEVEL = 0.95
-
-Method: TypeAlias = Literal["bootstrap", "normal"]
 
 
 class Pair(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -39,7 +31,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """The second run compared with the first. Scores and differences are in percentage points.
 
     low, high: the 95% confidence interval of the difference.
-    beyond_chance: whether that interval excludes 0.
+    beyond_chance: whether the difference is significant at that level. p_value: set if the test was exact.
+    duplicates: pairs that repeat an earlier example. They count in the scores, but add no evidence.
     changed: the pairs whose scores differ, worst first.
     apart: both values of "program" or "metric" if they differ. Scores of different metrics are not comparable.
     infrastructure_failed: pairs that were left out, because a server or the network failed in either run.
@@ -60,6 +53,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     changed: list[Pair]
     apart: dict[str, tuple[str, str]] = {}
     infrastructure_failed: int = 0
+    p_value: float | None = None
+    duplicates: int = 0
 
 
 def compare(
@@ -67,9 +62,15 @@ def compare(
 ) -> Comparison:
     """Pair two runs' examples and measure the difference. unscored: each run's rows with an infrastructure failure."""
     matched, unpaired = _pair(first, second)
-    pairs = [pair for pair in matched if pair.first not in unscored[0] and pair.second not in unscored[1]]
-    differences = [pair.after - pair.before for pair in pairs]
-    low, high, method = _interval(differences)
+    pairs: list[Pair] = []
+    sums: defaultdict[bytes, float] = defaultdict(float)
+    copies: Counter[bytes] = Counter()
+    for digest, pair in matched:
+        if pair.first not in unscored[0] and pair.second not in unscored[1]:
+            pairs.append(pair)
+            sums[digest] += pair.after - pair.before
+            copies[digest] += 1
+    tested = paired_difference(list(sums.values()), list(copies.values()))
     changed = sorted((pair for pair in pairs if pair.after != pair.before), key=lambda one: one.after - one.before)
     before = 100 * fmean(pair.before for pair in pairs) if pairs else 0.0
     after = 100 * fmean(pair.after for pair in pairs) if pairs else 0.0
@@ -77,15 +78,17 @@ def compare(
         pairs=len(pairs),
         only_first=unpaired[0],
         only_second=unpaired[1],
-        better=sum(one > 0 for one in differences),
-        worse=sum(one < 0 for one in differences),
+        better=sum(pair.after > pair.before for pair in changed),
+        worse=sum(pair.after < pair.before for pair in changed),
         before=round(before, 2),
         after=round(after, 2),
         difference=round(after - before, 2),
-        low=round(100 * low, 2),
-        high=round(100 * high, 2),
-        beyond_chance=low > 0 or high < 0,
-        method=method,
+        low=round(100 * tested.low, 2),
+        high=round(100 * tested.high, 2),
+        beyond_chance=tested.is_significant,
+        method=tested.method,
+        p_value=tested.p_value,
+        duplicates=len(pairs) - len(copies),
         changed=changed,
         infrastructure_failed=len(matched) - len(pairs),
     )
@@ -97,35 +100,21 @@ def diff_of(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -
     return [line.rstrip("\n") for line in difflib.unified_diff(before, after, "first", "second", n=2)]
 
 
-def _pair(first: Iterable[Scored], second: Iterable[Scored]) -> tuple[list[Pair], tuple[int, int]]:
+def _pair(first: Iterable[Scored], second: Iterable[Scored]) -> tuple[list[tuple[bytes, Pair]], tuple[int, int]]:
     waiting: defaultdict[bytes, list[Scored]] = defaultdict(list)
     count = 0
     for one in first:
         waiting[one.digest].append(one)
         count += 1
-    pairs: list[Pair] = []
+    pairs: list[tuple[bytes, Pair]] = []
     more = 0
     for other in second:
         if same := waiting.get(other.digest):  # duplicates are paired in order
             one = same.pop(0)
-            pairs.append(Pair(one.index, other.index, one.score, other.score))
+            pairs.append((one.digest, Pair(one.index, other.index, one.score, other.score)))
         else:
             more += 1
     return pairs, (count - len(pairs), more)
-
-
-def _interval(differences: Sequence[float]) -> tuple[float, float, Method]:
-    count = len(differences)
-    if count < 2 or not any(differences):
-        return 0.0, 0.0, "bootstrap"
-    tail = (1 - LEVEL) / 2
-    if count > EXACT:
-        margin = NormalDist().inv_cdf(1 - tail) * stdev(differences) / count**0.5
-        mean = fmean(differences)
-        return mean - margin, mean + margin, "normal"
-    choices = random.Random(count).choices  # seeded for reproducible results
-    means = sorted(sum(choices(differences, k=count)) / count for _ in range(RESAMPLES))
-    return means[int(tail * RESAMPLES)], means[int((1 - tail) * RESAMPLES) - 1], "bootstrap"
 
 
 def _lines(state: Mapping[str, Any] | None) -> list[str]:

@@ -2,7 +2,10 @@
 
 import random
 
+import pytest
+
 from meshnode.evaluation.comparison import compare, diff_of
+from meshnode.evaluation.intervals import MeanInterval
 from meshnode.evaluation.store.runs import Scored
 
 
@@ -64,3 +67,42 @@ def test_diff_of_states_shows_the_changed_line_of_an_instruction():
     assert "-predict.demos[0].a: 2" in lines
     assert "+predict.demos: []" in lines
     assert diff_of(before, before) == []
+
+
+@pytest.mark.parametrize(
+    ("better", "worse", "same", "p_value"),
+    [(3, 0, 2, 0.25), (5, 0, 995, 0.0625), (6, 0, 0, 0.03125), (9, 1, 10, 0.021484), (14, 6, 80, 0.115318)],
+)
+def test_few_changes_get_the_exact_sign_test(better, worse, same, p_value):
+    found = compare(scored([0] * better + [1] * (worse + same)), scored([1] * better + [0] * worse + [1] * same))
+    assert (found.method, found.p_value) == ("exact", pytest.approx(p_value, abs=1e-6))
+    assert found.beyond_chance == (p_value < 0.05) == (found.low > 0)
+
+
+def test_graded_scores_get_a_permutation_test():
+    assert compare(scored([0.0] * 4), scored([0.1, 0.2, 0.3, -0.1])).p_value == 6 / 16
+    draw = random.Random(2)
+    assert compare(scored([0.0] * 30), scored([draw.random() - 0.1 for _ in range(30)])).beyond_chance
+
+
+@pytest.mark.parametrize("distinct", [5, 100, 600])
+def test_copies_of_an_example_add_no_evidence(distinct):
+    before = [float(n % 5 >= 3) for n in range(distinct)]
+    after = [float(n % 5 != 3) for n in range(distinct)]
+    once = compare(scored(before), scored(after))
+    digests = [b"%d" % n for n in range(distinct)] * 20
+    copied = compare(scored(before * 20, digests), scored(after * 20, digests))
+    assert (copied.low, copied.high, copied.beyond_chance) == (once.low, once.high, once.beyond_chance)
+    assert copied.duplicates == 19 * distinct
+
+
+@pytest.mark.parametrize("copies", [1, 7])
+@pytest.mark.parametrize(
+    ("scores", "bounds"),
+    [([1] * 8 + [0] * 2, (49.02, 94.33)), ([0] * 10, (0, 27.75)), ([0.2, 0.4, 0.6], (-9.69, 89.69))],
+)
+def test_interval_of_one_run(scores, bounds, copies):
+    interval = MeanInterval()
+    for index, score in list(enumerate(scores)) * copies:
+        interval.add(b"%d" % index, score)
+    assert interval.bounds() == bounds
