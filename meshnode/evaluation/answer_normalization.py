@@ -7,7 +7,7 @@ That was designed for names and phrases, so this version preserves:
     a lone article             "A" is a multiple-choice answer
     lone punctuation           "+" is not "-"
 
-`number_of` and `choice_of` extract the final result from a long answer.
+It also drops the punctuation of other scripts, and LaTeX markup.
 """
 
 from __future__ import annotations
@@ -20,8 +20,14 @@ from collections.abc import Sequence
 from typing import Any
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
-#: Maps the Unicode minus and full-width forms to ASCII.
-_PLAIN = {0x2212: "-", 0x3000: " ", **{0xFF01 + place: chr(0x21 + place) for place in range(94)}}
+#: Maps dashes, the typographic apostrophe and full-width forms to ASCII, and drops zero-width characters.
+PLAIN = {
+    **dict.fromkeys((0x2212, *range(0x2010, 0x2015)), "-"),
+    **dict.fromkeys((0x200B, 0x2060, 0xFEFF), ""),
+    **{0xFF01 + offset: chr(0x21 + offset) for offset in range(94)},
+    0x2019: "'",
+    0x3000: " ",
+}
 _THOUSANDS = re.compile(r"(?<![\d.,])(\d{1,3}(?:,\d{3})+)(?![\d,])")
 # Private-use characters protect the punctuation inside numbers while the rest is stripped.
 _SIGN = re.compile(r"(?<![\w)\]%.-])-(?=[$€£¥]?\.?\d)")
@@ -40,7 +46,7 @@ def normalize(text: str) -> str:
 
 def same_form(*texts: str) -> list[str]:
     """Normalize strings together, skipping any step that would make one of them empty."""
-    plain = [unicodedata.normalize("NFD", text.translate(_PLAIN)).lower() for text in texts]
+    plain = [unicodedata.normalize("NFD", without_latex(text.translate(PLAIN))).lower() for text in texts]
     bare = [_without_punctuation(text) for text in plain]
     if any(not one and text.strip() for one, text in zip(bare, plain, strict=True)):
         return [" ".join(text.split()) for text in plain]
@@ -53,71 +59,38 @@ def _without_punctuation(text: str) -> str:
         text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text)
         text = _SIGN.sub(_PROTECT["-"], _POINT.sub("0" + _PROTECT["."], text))
         text = _WITHIN.sub(lambda found: _PROTECT.get(found[0], found[0]), text)
+    if not text.isascii():
+        text = "".join(letter for letter in text if not unicodedata.category(letter).startswith("P"))
     return " ".join(text.translate(_PUNCTUATION).translate(_RESTORE).split())
 
 
-_NUMBER = re.compile(
-    r"(?<![\w.,/])(?P<sign>[-+]?)\s?[$€£¥]?\s?"
-    r"(?P<digits>\d{1,3}(?:[ \u2019'\u00a0\u202f]\d{3})+(?:[.,]\d+)?(?!\d)|\d[\d.,]*\d|\d|\.\d+)"
-    r"(?:e(?P<power>[-+]?\d+))?(?:\s?/\s?(?P<under>\d+))?",
-    re.IGNORECASE,
-)
-#: Markers that precede the result in a chain-of-thought answer.
-_RESULT = re.compile(
-    r"####|\\boxed\{|\b(?:final )?answer(?: is|:|\s*=)|\b(?:antwort|ergebnis)(?: ist|:)|\br[ée]ponse(?: est|\s*:)",
-    re.IGNORECASE,
-)
-
-
-def number_of(value: Any) -> float | None:
-    """Extract a number: the first after "answer is", `####` or `\\boxed{`, otherwise the last, or None."""
-    if isinstance(value, bool) or value is None:
-        return None
-    if isinstance(value, int | float):
-        return float(value)
-    text = str(value).translate(_PLAIN)
-    marks = list(_RESULT.finditer(text))
-    found = list(_NUMBER.finditer(text, marks[-1].end())) if marks else []
-    if found:
-        return _float_of(found[0])
-    found = list(_NUMBER.finditer(text))
-    return _float_of(found[-1]) if found else None
-
-
-def _float_of(found: re.Match[str]) -> float:
-    digits = re.sub(r"[ \u2019'\u00a0\u202f]", "", found["digits"])
-    comma, point = digits.rfind(","), digits.rfind(".")
-    if comma > point >= 0 or digits.count(".") > 1:  # 1.234,5 and 1.234.567
-        digits = digits.replace(".", "").replace(",", ".")
-    elif point < 0 and digits.count(",") == 1 and not re.fullmatch(r"[1-9]\d{0,2},\d{3}", digits):  # 0,5
-        digits = digits.replace(",", ".")
-    number = float(digits.replace(",", "")) * 10.0 ** int(found["power"] or 0)
-    under = float(found["under"] or 1)
-    return (-number if found["sign"] == "-" else number) / (under or math.nan)
-
-
-_ALONE = re.compile(r"\W*([A-Za-z]|\d)\W*")
-_CHOSEN = (
-    re.compile(r"\\boxed\{\W*(?:\\text\{)?\W*([A-Z])\b"),
-    re.compile(
-        r"(?i:\b(?:answer|option|choice|antwort|r[ée]ponse)\b(?:\s+(?:is|ist|est))?)[\s:=*(\[\"'`]*([A-Z])(?![\w'\u2019])"
-    ),
-    re.compile(r"^\W*([A-Z])(?:\s*[).:\]*]|\s+[-\u2013\u2014]\s|\s*\n)"),
-    re.compile(r"(?:^|\s)[(\[*]+([A-Z])[)\]*]+"),
+_LATEX_TEXT = re.compile(r"\\(?:text(?:bf|it|rm)?|math(?:bf|rm|it)|mbox|boxed|fbox)\s*\{([^{}]*)\}")
+_ARGUMENT = r"\s*(?:\{((?:[^{}]|\{[^{}]*\})*)\}|(\d))"
+_FRACTION = re.compile(rf"(\d ?)?\\[dtc]?frac{_ARGUMENT}{_ARGUMENT}")
+_LATEX_SYMBOLS = {
+    "{,}": ",", ",\\!": ",", "\\!": "", "\\,": " ", "\\;": " ", "\\ ": " ", "\\$": "$", "\\%": "%", "\\left": "",
+    "\\right": "", "\\times": "\u00d7", "\\cdot": "\u00b7", "^{\\circ}": "°", "^\\circ": "°",
+    "\\(": "", "\\)": "", "\\[": "", "\\]": "",
+}  # fmt: skip
+_LATEX_SYMBOL = re.compile(
+    "|".join(re.escape(symbol) + ("(?![a-z])" if symbol[-1].isalpha() else "") for symbol in _LATEX_SYMBOLS)
 )
 
 
-def choice_of(value: Any) -> str | None:
-    """Extract a multiple-choice letter (in upper case) or digit, or return None."""
-    text = str(value).translate(_PLAIN).strip()
-    if alone := _ALONE.fullmatch(text):
-        return alone[1].upper()
-    for pattern in _CHOSEN:
-        if found := pattern.findall(text):
-            return str(found[-1])
-    # "I think it is B, because …": a lone capital that is not an English word.
-    letters = set(re.findall(r"(?<![\w'\u2019])([B-HJ-Z])(?![\w'\u2019])", text))
-    return letters.pop() if len(letters) == 1 else None
+def without_latex(text: str) -> str:
+    """Rewrite common LaTeX as plain text: fractions, separators, boxes and fonts."""
+    if "\\" not in text and "{,}" not in text:
+        return text
+    text = _LATEX_SYMBOL.sub(lambda found: _LATEX_SYMBOLS[found[0]], text)
+    text = _FRACTION.sub(_plain_fraction, text)
+    return _LATEX_TEXT.sub(r"\1", _LATEX_TEXT.sub(r"\1", text))  # a font inside a box
+
+
+def _plain_fraction(found: re.Match[str]) -> str:
+    whole, over, under = found[1], (found[2] or found[3] or "").strip(), (found[4] or found[5] or "").strip()
+    if under.startswith("-"):
+        over, under = f"-{over}".removeprefix("--"), under[1:]
+    return f"{whole.strip() + ' ' if whole else ''}{over}/{under}"
 
 
 def text_of(value: Any) -> str:
@@ -148,7 +121,7 @@ def _plain_number(value: Any) -> float | None:
         return None
     if isinstance(value, int | float):
         return value
-    text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text_of(value).translate(_PLAIN))
+    text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text_of(value).translate(PLAIN))
     for kind in (int, float):
         try:
             return kind(text)

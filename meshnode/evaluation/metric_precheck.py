@@ -7,7 +7,8 @@ from itertools import islice
 from statistics import median
 from typing import Any
 
-from meshnode.evaluation.answer_normalization import choice_of, number_of, text_of
+from meshnode.evaluation.answer_extraction import choice_of, number_of
+from meshnode.evaluation.answer_normalization import text_of
 from meshnode.evaluation.datasets.column_mapping import matching_conversion
 
 SAMPLE_SIZE = 100

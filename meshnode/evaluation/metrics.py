@@ -11,8 +11,8 @@ Metrics use DSPy's signature: `(example, prediction, trace=None) -> float | bool
     number     1 if the prediction's final number is the answer: "So it is 1,250.00 $." and 1250
     choice     1 if the prediction chooses the answer's letter: "(B) Paris", "The answer is B."
 
-A number equals its string form. An empty prediction only matches an empty answer. An app's metric overrides a built-in
-of the same name (`find`).
+`exact@label` compares the field `label` instead. A number equals its string form. An empty prediction only matches
+an empty answer. An app's metric overrides a built-in of the same name (`find`).
 """
 # ruff: noqa: ARG001 - `trace` is part of DSPy's signature of a metric; ours have no use for it
 
@@ -20,14 +20,16 @@ from __future__ import annotations
 
 import inspect
 import math
+import re
 import string
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from meshnode.errors import UnknownMethod
-from meshnode.evaluation.answer_normalization import are_equal, choice_of, number_of, same_form, text_of, words_of
+from meshnode.evaluation.answer_extraction import choice_of, final_text, number_of
+from meshnode.evaluation.answer_normalization import are_equal, same_form, text_of, words_of
 from meshnode.evaluation.answer_normalization import normalize as normalize
 from meshnode.models.request_types import Origin
 from meshnode.programs.adapters import wrap_metric
@@ -43,6 +45,7 @@ Embed: TypeAlias = Callable[[Sequence[str]], Sequence[Sequence[float]]]
 #: Fields that hold multiple-choice options: a list of strings, or {"text": […], "label": […]}.
 _OPTIONS = ("choices", "options")
 _BY_MODEL = "semantic:"
+_ON_FIELD = re.compile(r"(?P<kind>\w+)@(?P<field>[^:]+)(?P<model>:.+)?")
 
 
 def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
@@ -50,6 +53,8 @@ def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
     metric = (own or {}).get(name) or METRICS.get(name)
     if metric is None and name.startswith(_BY_MODEL) and name != _BY_MODEL:
         metric = semantic_of(name.removeprefix(_BY_MODEL))
+    if metric is None and (parts := _ON_FIELD.fullmatch(name)):
+        metric = _on_field(parts["kind"] + (parts["model"] or ""), parts["field"])
     if metric is None:
         known = ", ".join(sorted({*METRICS, *(own or {})} - _OF_ONE_KIND))
         kinds = " and ".join(sorted(_OF_ONE_KIND))
@@ -58,6 +63,24 @@ def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
             f"own with @app.metric({name!r})"
         )
     return metric
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a metric needs neither an app nor a model."""
+    return name.partition("@")[0] in METRICS and ":" not in name
+
+
+@lru_cache(maxsize=64)
+def _on_field(name: str, field: str) -> Metric:
+    """Return a built-in metric that compares `field`. Raises UnknownMethod."""
+    metric = find(name)
+
+    def on_field(example: Any, prediction: Any, trace: object = None) -> Any:
+        options = {key: example[key] for key in _OPTIONS if key in example}
+        right, given = _answer(example, "example", field), _answer(prediction, "prediction", field)
+        return metric({**options, "answer": right}, {"answer": given})
+
+    return on_field
 
 
 def of_app(app: App) -> Mapping[str, Metric]:
@@ -69,7 +92,11 @@ def of_app(app: App) -> Mapping[str, Metric]:
 
 def score(metric: Metric, example: Any, prediction: Any) -> float:
     """Call a metric and return a finite float. Raises TypeError or ValueError for any other result."""
-    value = metric(example, prediction)
+    return as_score(metric(example, prediction))
+
+
+def as_score(value: Any) -> float:
+    """Convert a metric's result to a finite float. Raises TypeError or ValueError."""
     if inspect.iscoroutine(value):
         value.close()
         raise TypeError("the metric is asynchronous; use a regular function, which runs in a thread")
@@ -89,7 +116,10 @@ def exact(example: Any, prediction: Any, trace: object = None) -> bool:
     given = _answer(prediction, "prediction")
     if isinstance(given, list | tuple):
         return list(given) == list(_right_answers(example))
-    return any(are_equal(right, given) for right in _right_answers(example))
+    return any(
+        (isinstance(given, str) and right == given) or are_equal(right, final_text(given))
+        for right in _right_answers(example)
+    )
 
 
 def contains(example: Any, prediction: Any, trace: object = None) -> bool:
@@ -97,19 +127,19 @@ def contains(example: Any, prediction: Any, trace: object = None) -> bool:
 
     A single letter is treated as a multiple-choice answer, since "a" appears in most text.
     """
-    given = text_of(_answer(prediction, "prediction"))
+    given = _response(prediction)
     return any(_is_in(text_of(right), given) for right in _right_answers(example))
 
 
 def f1(example: Any, prediction: Any, trace: object = None) -> float:
     """Return the best SQuAD token F1 over the reference answers. Two empty strings match."""
-    given = text_of(_answer(prediction, "prediction"))
+    given = _response(prediction)
     return max(_token_f1(*words_of(given, text_of(right))) for right in _right_answers(example))
 
 
 def semantic(example: Any, prediction: Any, trace: object = None) -> float:
     """Return the best TF-IDF cosine similarity over the reference answers, from 0 to 1."""
-    given = text_of(_answer(prediction, "prediction"))
+    given = _response(prediction)
     return max(_tf_idf_cosine(*same_form(given, text_of(right))) for right in _right_answers(example))
 
 
@@ -127,7 +157,7 @@ def choice(example: Any, prediction: Any, trace: object = None) -> bool:
 
     The answer is a letter or, if the example has "choices" or "options", an option's text or 0-based index.
     """
-    given = _answer(prediction, "prediction")
+    given = final_text(_answer(prediction, "prediction"))
     labels, texts = _options(example)
     right = [_label(answer, labels, texts) for answer in _right_answers(example)]
     if None in right:
@@ -141,7 +171,7 @@ def semantic_by(embed: Embed) -> Metric:
 
     def embedded(example: Any, prediction: Any, trace: object = None) -> float:
         right = [text_of(answer) for answer in _right_answers(example)]
-        given, *others = embed([text_of(_answer(prediction, "prediction")), *right])
+        given, *others = embed([_response(prediction), *right])
         return max(0.0, max(_cosine(dict(enumerate(given)), dict(enumerate(other))) for other in others))
 
     return embedded
@@ -173,17 +203,21 @@ IMMEDIATE: frozenset[Metric] = frozenset({exact, contains, f1, number, choice})
 _OF_ONE_KIND = frozenset({"number", "choice"})
 
 
-def _answer(fields: Any, what: str) -> Any:
+def _answer(fields: Any, what: str, field: str = "answer") -> Any:
     if not isinstance(fields, Mapping):
-        found = getattr(fields, "answer", None)
+        found = getattr(fields, field, None)
         if found is None:
-            raise LookupError(f"the {what} has no 'answer' to compare; use a metric of your own")
+            raise LookupError(f"the {what} has no {field!r} to compare; use a metric of your own")
         return found
-    if "answer" not in fields:
+    if field not in fields:
         there = ", ".join(map(str, fields)) or "nothing"
-        hint = "choose a column with --map answer=COLUMN, or " if what == "example" else ""
-        raise LookupError(f"the {what} has no 'answer' to compare; it has {there}; {hint}use a metric of your own")
-    return fields["answer"]
+        hint = f"choose a column with --map {field}=COLUMN" if what == "example" else "name a field, as in exact@FIELD"
+        raise LookupError(f"the {what} has no {field!r} to compare; it has {there}; {hint}, or use your own metric")
+    return fields[field]
+
+
+def _response(prediction: Any) -> str:
+    return text_of(final_text(_answer(prediction, "prediction")))
 
 
 def _right_answers(example: Any) -> Sequence[Any]:

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnode.errors import UnknownMethod
+from meshnode.evaluation.answer_extraction import choice_of, number_of
 from meshnode.evaluation.metric_arguments import Fields
 from meshnode.evaluation.metrics import METRICS, choice, contains, exact, f1, find, number, score, semantic, semantic_by
 
@@ -246,3 +247,96 @@ def test_fields_are_read_both_ways() -> None:
     with pytest.raises(AttributeError, match="no field 'question'; available: answer, items"):
         _ = fields.question
     assert not hasattr(fields, "__deepcopy__")
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        (r"\boxed{45{,}000}", 45000),
+        (r"\boxed{10,\!000}", 10000),
+        (r"so $\boxed{\dfrac{1}{2}}$, checked in 2 ways", 0.5),
+        (r"\frac{7}{2}", 3.5),
+        (r"\boxed{-\frac34}", -0.75),
+        (r"\frac{3}{-4}", -0.75),
+        (r"2\frac{1}{2}", 2.5),
+        ("2\u00bd cups", 2.5),
+        (r"\boxed{\$1,250.50}", 1250.5),
+        (r"\boxed{12 \text{ cm}^2}", 12),
+        (r"\boxed{90^\circ}", 90),
+        (r"\boxed{3 \times 10^{4}}", 30000),
+        (r"2^{10}", 1024),
+        (r"\frac{3\sqrt{4}}{2}", 3),
+        ("#### Step 1\n3 boxes\n#### Step 2\nThat makes 18.", 18),
+        ("#### 1. Count\n3 boxes of 6 make 18.", 18),
+        ("<think>the answer is 20? no</think> 18", 18),
+        ("<think>the answer is 20, unless", None),
+        ("<answer>18</answer> in 2 steps", 18),
+        ("**Final Answer**\n\n- 18 eggs in 3 boxes", 18),
+        ("The answer is 3 + 4 = 7.", 7),
+        ("The answer is not 20; she has 18.", 18),
+        ("The answer is **eighteen**.", 18),
+        ("No one knows.", None),
+        ("\u7b54\u6848\u662f18\u3002", 18),
+        ("\u20135", -5),
+        ("9^999", None),
+    ],
+)
+def test_numbers_as_chat_models_write_them(response: str, expected: float | None) -> None:
+    assert number_of(response) == expected
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        ("ANSWER: $A$", "A"),
+        ("ANSWER: b", "B"),
+        ("**Answer:** (c) Paris", "C"),
+        (r"$\boxed{\textbf{(D)}}$", "D"),
+        ("The answer is B. Option A is wrong.", "B"),
+        ("The correct answer is option C, although option A is close.", "C"),
+        ("Option A is incorrect. B is correct.", "B"),
+        ("It is (B), not (A).", "B"),
+        ("Not (A), nor (B). So the answer is none of them.", None),
+        ("The answer is A or B.", None),
+        ("The answer is a matter of taste.", None),
+        ("Answer: I think it is C", "C"),
+        ("<think>The answer is A.</think>B", "B"),
+        ("\u7b54\u6848\u662fB\u3002", "B"),
+    ],
+)
+def test_choices_as_chat_models_write_them(response: str, expected: str | None) -> None:
+    assert choice_of(response) == expected
+
+
+@pytest.mark.parametrize(
+    ("right", "response", "same"),
+    [
+        ("Rome", "\u201cRome\u201d", True),
+        ("\u5317\u4eac", "\u5317\u4eac\u3002", True),
+        ("don't", "don\u2019t", True),
+        ("Rome", "<think>Paris?</think>\n**Rome**", True),
+        ("Rome", r"$\boxed{\text{Rome}}$", True),
+        ("1/2", r"\frac{1}{2}", True),
+        (r"\frac{12}{3}", r"\frac{1}{23}", False),
+        ("1012", "10\u201312", False),
+        ("\u3002", "\u3001", False),
+    ],
+)
+def test_exact_ignores_typography_and_markup(right: str, response: str, same: bool) -> None:
+    assert exact(*pair(right, response)) is same
+
+
+@given(st.lists(st.sampled_from([*"019.,-/^{}e= A\n", r"\frac", r"\boxed", r"\sqrt", r"\pi", "####", "answer is "])))
+def test_extraction_never_raises(pieces: list[str]) -> None:
+    assert isinstance(number_of("".join(pieces)), float | None)
+    assert isinstance(choice_of("".join(pieces)), str | None)
+
+
+def test_built_in_metrics_compare_a_named_field() -> None:
+    example = {"label": 1, "answer": "other", "choices": ["cat", "dog"]}
+    assert find("choice@label")(example, {"label": "(B)"})
+    assert not find("exact@label")(example, {"label": "2", "answer": "other"})
+    with pytest.raises(LookupError, match="the prediction has no 'label'"):
+        find("exact@label")(example, {"answer": "1"})
+    with pytest.raises(UnknownMethod, match="no metric 'exakt'"):
+        find("exakt@label")

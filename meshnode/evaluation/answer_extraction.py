@@ -1,0 +1,163 @@
+"""Extracts the final number or multiple-choice letter from a chat model's response, with its Markdown and LaTeX."""
+
+from __future__ import annotations
+
+import math
+import re
+import unicodedata
+from collections.abc import Callable
+from typing import Any
+
+from meshnode.evaluation.answer_normalization import PLAIN, without_latex
+
+_REASONING_END = re.compile(r"</(?:think|thinking|reasoning)>", re.IGNORECASE)
+_REASONING_START = re.compile(r"\s*<(?:think|thinking|reasoning)>", re.IGNORECASE)
+_TAGGED = re.compile(r"<answer>((?:(?!<answer>).)*?)</answer>", re.IGNORECASE | re.DOTALL)
+_BOX = re.compile(r"\\(?:boxed|fbox)\s*\{((?:[^{}]|\{(?:[^{}]|\{[^{}]*\})*\})*)\}")
+
+
+def final_text(value: Any) -> Any:
+    """Drop a response's reasoning block, and keep only its last <answer> element if it has one."""
+    if not isinstance(value, str) or "<" not in value:
+        return value
+    text = _REASONING_END.split(value)[-1]
+    if _REASONING_START.match(text):  # it was cut off before it reached an answer
+        return ""
+    return tagged[-1] if (tagged := _TAGGED.findall(text)) else text
+
+
+def _conclusion(value: Any) -> str:
+    """Return the content of the last box, or else the whole final text, without LaTeX markup."""
+    text = final_text(str(value)).translate(PLAIN)
+    boxes = [box for box in _BOX.findall(text) if box.strip()]
+    return re.sub(r"^\s*-\s+", "-", without_latex(boxes[-1])) if boxes else without_latex(text)
+
+
+# Numbers.
+
+_NUMBER = re.compile(
+    r"(?<![A-Za-z\d_.,/^])(?P<sign>[-+]?)(?:[$€£¥]\s?)?"
+    r"(?:(?P<whole>\d+) (?=\d{1,2}/\d))?"
+    r"(?P<digits>\d{1,3}(?:[ '\u00a0\u202f]\d{3})+(?:[.,]\d+)?(?!\d)|\d[\d.,]*\d|\d|\.\d+)"
+    r"(?:[eE](?P<power>[-+]?\d{1,3})(?!\d))?(?:\s?/\s?(?P<under>\d+(?:\.\d+)?))?"
+)
+#: Markers that precede the result. GSM8K's `####` is one only before a number, unlike a Markdown heading.
+_RESULT = re.compile(
+    r"(?<!#)####(?=\s*[-+$€£¥*]*\.?\d)(?!\s*\d+[.):] +[^\W\d])"
+    r"|\b(?:final answer\b(?! is)|answer\**(?: is\b|:|\s*=))(?!\W*not\b)"
+    r"|\b(?:antwort|ergebnis)(?: ist|:)|\br[ée]ponse(?: est|\s*:)|答案|答え",
+    re.IGNORECASE,
+)
+_CALCULATION = re.compile(r"(?:[-+*/\u00d7\u00f7x ()$%.,\d])*=(?=[ $*]*-?\.?\d)")
+_VULGAR_FRACTION = re.compile("[\u00bc-\u00be\u2150-\u215e]")
+_DECIMAL = r"\d+(?:\.\d+)?"
+_FACTOR = rf"(?<![\d.])(?:({_DECIMAL}) ?)?"
+#: Closed forms, evaluated in this order, so that the root of 2 is not read as 2.
+_CLOSED_FORMS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], float]], ...] = (
+    (
+        re.compile(rf"(?<![\w.])({_DECIMAL}) ?[\u00d7x*\u00b7] ?10\^\{{?([-+]?\d+)\}}?"),
+        lambda found: float(f"{found[1]}e{found[2]}"),
+    ),
+    (
+        re.compile(rf"(?<![\w.])({_DECIMAL})\^\{{?(-?\d+)\}}?"),
+        lambda found: math.pow(float(found[1]), float(found[2])),
+    ),
+    (
+        re.compile(rf"{_FACTOR}(?:\\sqrt|\u221a) ?[{{(]?({_DECIMAL})[}})]?"),
+        lambda found: float(found[1] or 1) * math.sqrt(float(found[2])),
+    ),
+    (re.compile(rf"{_FACTOR}(?:\\pi\b|\u03c0)"), lambda found: float(found[1] or 1) * math.pi),
+)
+_WORDS = (
+    "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen "
+    "eighteen nineteen twenty"
+)
+_NUMBER_WORDS = {word: float(number) for number, word in enumerate(_WORDS.split())}
+
+
+def number_of(value: Any) -> float | None:
+    """Extract a number: the boxed one, the first after "answer is" or `####`, otherwise the last, or None."""
+    if isinstance(value, bool) or value is None:
+        return None
+    if isinstance(value, int | float):
+        return float(value)
+    text = _evaluated(_conclusion(value))
+    start = max((mark.end() for mark in _RESULT.finditer(text)), default=None)
+    if start is not None and (found := _NUMBER.search(text[start:])):
+        while calculation := _CALCULATION.match(found.string, found.end()):  # "the answer is 3 + 4 = 7"
+            if (result := _NUMBER.search(found.string, calculation.end())) is None:
+                break
+            found = result
+        return _float_of(found)
+    if (word := _NUMBER_WORDS.get(text[start:].strip(" \n*.:!").lower())) is not None:
+        return word
+    numbers = list(_NUMBER.finditer(text))
+    return _float_of(numbers[-1]) if numbers else None
+
+
+def _evaluated(text: str) -> str:
+    """Replace powers, roots and multiples of pi by their values."""
+    text = _VULGAR_FRACTION.sub(lambda found: " " + unicodedata.normalize("NFKC", found[0]), text)
+    text = text.replace("\u2044", "/")
+    for pattern, value_of in _CLOSED_FORMS:
+        try:
+            text = pattern.sub(lambda found, value_of=value_of: repr(value_of(found)), text)  # type: ignore[misc]  # binds the loop variable
+        except (OverflowError, ValueError):
+            return ""
+    return re.sub(r"\^\{[^{}]*\}", "", text)  # the exponent of a unit
+
+
+def _float_of(found: re.Match[str]) -> float:
+    digits = re.sub(r"[ '\u00a0\u202f]", "", found["digits"])
+    comma, point = digits.rfind(","), digits.rfind(".")
+    if comma > point >= 0 or digits.count(".") > 1:  # 1.234,5 and 1.234.567
+        digits = digits.replace(".", "").replace(",", ".")
+    elif point < 0 and digits.count(",") == 1 and not re.fullmatch(r"[1-9]\d{0,2},\d{3}", digits):  # 0,5
+        digits = digits.replace(",", ".")
+    try:
+        number = float(f"{digits.replace(',', '')}e{found['power'] or 0}")
+    except ValueError:  # a list such as 1.5,2.5,3
+        return math.nan
+    number = float(found["whole"] or 0) + number / (float(found["under"] or 1) or math.nan)
+    return -number if found["sign"] == "-" else number
+
+
+# Multiple choice.
+
+_ALONE = re.compile(r"[\W_]*([A-Za-z]|\d)[\W_]*")
+_KIND = r"(?i:(?:option|choice|letter|answer)\s+)"
+_OPEN, _CLOSE = r"[*_$(\[{\"'`]*", r"[*_$)\]}\"'`]*"
+_END = r"(?![A-Za-z\d'])"
+_CAPITAL = rf"(?!I (?:think|believe|would|will|am|do|can|guess|choose))[A-Z]{_END}"
+_RULED_OUT = re.compile(
+    rf"(?i:\b(?:not|nor|neither|rather than|instead of|rules? out|eliminate)|n't)\s+(?:be\s+)?{_KIND}?{_OPEN}"
+    rf"{_CAPITAL}{_CLOSE}"
+    rf"|(?<!\w){_KIND}?{_OPEN}[A-Z]{_CLOSE} (?:is|would be) (?:wrong|incorrect|false|not (?:correct|right|the answer))"
+)
+#: An explicit answer. It has no letter if it rejects all options or names several.
+_STATED = re.compile(
+    r"(?i:\b(?:answer|antwort|r[ée]ponse)\b[*_]*(?:\s+(?:is|ist|est|would be|must be|should be))?|答案[是为]?|答えは)"
+    rf"[\s:=*]*{_KIND}?{_OPEN}(?:(?i:none|neither)\b|[A-Z]{_CLOSE}(?: or | and |/){_OPEN}[A-Z]{_CLOSE}\s*(?:[.!\n]|$)"
+    rf"|({_CAPITAL}|[a-z](?=[)\]*$]|\s*(?:[,!\n]|\.(?!\w)|$))))"
+)
+_CHOSEN = (
+    re.compile(rf"(?<![\w']){_OPEN}([A-Z]){_CLOSE} is (?:the )?(?:correct|right|best|answer)\b"),
+    re.compile(rf"(?i:\b(?:option|choice|choose|pick|select)\b(?:\s+is)?)[\s:=]*{_OPEN}({_CAPITAL})"),
+    re.compile(r"^\W*([A-Z])(?:\s*[).:\]*]|\s+-\s|\s*\n)"),
+    re.compile(r"^\W*([a-z])\)"),
+    re.compile(r"(?:^|\s)[(\[*$]+([A-Z])[)\]*$]+"),
+)
+
+
+def choice_of(value: Any) -> str | None:
+    """Extract the chosen letter (in upper case) or digit, or return None."""
+    text = _conclusion(value).strip()
+    if alone := _ALONE.fullmatch(text):
+        return alone[1].upper()
+    text = _RULED_OUT.sub("~", text)
+    for pattern in (_STATED, *_CHOSEN):
+        if found := pattern.findall(text):
+            return str(found[-1]).upper() or None
+    # "I think it is B, because …": a lone capital that is not an English word.
+    letters = set(re.findall(rf"(?<![A-Za-z\d'])([B-HJ-Z]){_END}", text))
+    return letters.pop() if len(letters) == 1 else None
