@@ -8,7 +8,6 @@ import re
 import warnings
 from collections.abc import Iterator
 from contextlib import closing
-from importlib import import_module
 from itertools import chain, islice
 from typing import Any
 
@@ -23,7 +22,8 @@ _PERCENT = re.compile(r"0(?:\.0+)?%")
 
 def read_workbook(source: Source) -> Iterator[dict[str, str]]:
     """Yield the rows of the first visible sheet that has any. Raises InvalidInput."""
-    openpyxl = import_module("openpyxl")  # slow to import
+    import openpyxl  # type: ignore[import-untyped,import-not-found,unused-ignore] # no stubs; slow to import
+
     # A zip archive is read from its end, which a pipe cannot do.
     file = source.stream if source.stream.seekable() and not source.packed else io.BytesIO(source.stream.read())
     try:
