@@ -351,7 +351,7 @@ class Machine:
 
     def _rise(self, data: bytes) -> Outcome:
         try:
-            self.format = max(self.format, formats.decode_rise(data).format)
+            self.format = max(self.format, formats.decode_raise_format(data).format)
         except MALFORMED:
             return clients.Malformed()
         return Advanced(self.log_ms)

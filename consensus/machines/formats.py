@@ -43,24 +43,24 @@ SINCE: dict[type, int] = {
 NEWEST = max(SINCE.values(), default=FIRST)
 
 
-class Rise(msgspec.Struct, array_like=True, frozen=True, tag=5):
+class RaiseFormat(msgspec.Struct, array_like=True, frozen=True, tag=5):
     """Raises the state format to at least `format`. Shares its tag space with Advance and client session commands."""
 
     format: int
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Rise).decode
-PREFIX = _encode(Rise(0))[:2]  # an array of two, tagged 5
+_decode = msgspec.msgpack.Decoder(RaiseFormat).decode
+PREFIX = _encode(RaiseFormat(0))[:2]  # an array of two, tagged 5
 
 
-def encode_rise(to: int) -> bytes:
+def encode_raise_format(to: int) -> bytes:
     """Encode a Rise as entry data."""
-    return _encode(Rise(to))
+    return _encode(RaiseFormat(to))
 
 
-def decode_rise(data: bytes) -> Rise:
-    """Reverse of encode_rise; raises msgspec.DecodeError."""
+def decode_raise_format(data: bytes) -> RaiseFormat:
+    """Reverse of encode_raise_format; raises msgspec.DecodeError."""
     return _decode(data)
 
 

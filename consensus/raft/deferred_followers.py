@@ -39,7 +39,7 @@ def relax(state: State) -> None:
         _choose(state, 0)
 
 
-def disband(state: State) -> None:
+def stop_deferring(state: State) -> None:
     """Stop deferring, because the membership or leader is about to change."""
     spread(state)
     leadership = require_leadership(state)

@@ -75,7 +75,7 @@ def lost(state: State, node: str) -> None:
 def _stagger_ticks(state: State, gone: str) -> int:
     """Return a delay in ticks that staggers candidates, since all survivors notice a crash together.
 
-    It is zero if a majority needs every survivor, because `goes_first` then lets only one win the pre-vote.
+    It is zero if a majority needs every survivor, because `outranks` then lets only one win the pre-vote.
     """
     deciders = state.configuration.deciders
     left = sorted(deciders - {gone}, reverse=True)
@@ -112,7 +112,7 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
         become_follower(state, state.term, None)
     elif state.now >= leadership.heartbeat_at:
         handover.maybe_hand_over(state)
-        membership.welcome(state)
+        membership.readmit_voters(state)
         deferred_followers.relax(state)
         replication.heartbeat(state)
     elif state.commit_index == state.log.last_index:
@@ -167,12 +167,12 @@ def receive_pre_vote(state: State, source: str, message: PreVote) -> None:
         message.term > state.term
         and not is_sticky(state)
         and state.log.is_up_to_date(message.last_index, message.last_term)
-        and not goes_first(state, source, message)
+        and not outranks(state, source, message)
     )
     send(state, source, PreVoteReply(message.term if granted else state.term, granted, state.life))
 
 
-def goes_first(state: State, source: str, message: PreVote) -> bool:
+def outranks(state: State, source: str, message: PreVote) -> bool:
     """Whether this node has just started a competing pre-vote and outranks the sender.
 
     This tie-break prevents split votes. It applies only briefly, because this node may be unable to win.

@@ -14,7 +14,7 @@ from consensus.raft.messages import (
     AppendReject,
     AppendReply,
     Entry,
-    Forgotten,
+    LogLossNotice,
     configuration_of,
 )
 from consensus.raft.roles import become_follower, failure_timeout_ticks, note_slowness
@@ -81,7 +81,7 @@ def durable_match(state: State) -> int:
     return min(state.matched_index, state.durability.durable_index)
 
 
-def receive_forgotten(state: State, source: str, message: Forgotten) -> None:
+def receive_log_loss_notice(state: State, source: str, message: LogLossNotice) -> None:
     """Start a new log epoch, because the leader found that this node lost acknowledged entries."""
     if source == state.leader and message.life == state.life:
         begin_epoch(state)

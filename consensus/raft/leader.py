@@ -13,7 +13,7 @@ from consensus.errors import Backlogged, EntryTooLarge, ProtocolViolation, Trans
 from consensus.raft import commit, deferred_followers, membership, reads, transfer
 from consensus.raft.durability import send
 from consensus.raft.effects import Accepted, LostLog
-from consensus.raft.messages import AppendReject, AppendReply, Entry, Forgotten
+from consensus.raft.messages import AppendReject, AppendReply, Entry, LogLossNotice
 from consensus.raft.progress import Mode, Progress
 from consensus.raft.replication import announce, append, reached, require_leadership, send_commit_index, send_entries
 from consensus.raft.roles import note_slowness
@@ -71,7 +71,7 @@ def receive_append_reject(state: State, source: str, message: AppendReject) -> N
     if message.hint_index < peer.match_index and message.round > peer.matched_round:
         # The rejection is newer than the follower's higher acknowledgement, so its disk has lost data. That may include
         # committed entries and its vote.
-        send(state, source, Forgotten(state.term, message.life))
+        send(state, source, LogLossNotice(state.term, message.life))
         return
     prev = message.prev_index
     is_late = prev <= peer.match_index or prev >= peer.next_index

@@ -34,7 +34,7 @@ def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None
     state.out.append(Accepted(index, index, state.term))
 
 
-def welcome(state: State) -> None:
+def readmit_voters(state: State) -> None:
     """Restore the votes of nodes that lost their log, under their new log epochs.
 
     This is an ordinary joint change. The outgoing half commits without them, so earlier entries are safe on a majority
@@ -80,7 +80,7 @@ def committed(state: State) -> None:
 
 
 def _append(state: State, configuration: Configuration) -> None:
-    deferred_followers.disband(state)
+    deferred_followers.stop_deferring(state)
     state.history.add(state.log.last_index + 1, configuration)
     watch_members(state)
     replication.append(state, [configuration_entry(state.term, configuration)])

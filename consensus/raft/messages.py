@@ -152,7 +152,7 @@ class ReadIndexReply(msgspec.Struct, array_like=True, frozen=True, tag=11):
     index: Natural
 
 
-class Forgotten(msgspec.Struct, array_like=True, frozen=True, tag=12):
+class LogLossNotice(msgspec.Struct, array_like=True, frozen=True, tag=12):
     """Tells a follower that it lost acknowledged entries in log epoch `life` and must start a new epoch."""
 
     term: Natural
@@ -172,7 +172,7 @@ Message: TypeAlias = (
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply
-    | Forgotten
+    | LogLossNotice
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -163,7 +163,7 @@ _HANDLERS: dict[type, Callable[[State, str, Any], None]] = {
     messages.TimeoutNow: election.receive_timeout_now,
     messages.ReadIndex: reads.receive_read_index,
     messages.ReadIndexReply: reads.receive_read_index_reply,
-    messages.Forgotten: follower.receive_forgotten,
+    messages.LogLossNotice: follower.receive_log_loss_notice,
 }
 _ANSWERED_WHEN_STALE = (messages.PreVote, messages.Vote, messages.Append, messages.SnapshotChunk)
 

@@ -23,7 +23,7 @@ NEVER = -(1 << 62)
 
 
 class Mode(Enum):
-    """How entries are sent to a follower."""
+    """The replication mode of a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"

@@ -49,7 +49,7 @@ def failure_timeout_ticks(state: State) -> int:
 def reset_countdown(state: State) -> None:
     """Restart the election timer, with jitter to make split votes rare (§5.2).
 
-    The jitter is up to half the timeout, less than in the paper, because `election.goes_first` breaks ties.
+    The jitter is up to half the timeout, less than in the paper, because `election.outranks` breaks ties.
     """
     minimum = failure_timeout_ticks(state)
     state.timeout = state.countdown = minimum + state.rng.randrange(max(1, minimum // 2))

@@ -15,7 +15,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     node also rejects candidates for this long after leader contact.
     """
     vacancy_ticks: int = 21
-    """How long after leader contact a node rejects candidates if its link to the leader has broken.
+    """The ticks after leader contact for which a node rejects candidates if its link to the leader has broken.
 
     The leader has probably crashed, but may still hold its lease.
     """
@@ -43,7 +43,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     window_bytes: int = 4 << 20
     chunk_bytes: int = 64 << 10
     retained_entries: int = 4096
-    """How many entries before a snapshot stay in memory, for followers a little behind."""
+    """The number of entries kept in memory before a snapshot, for slightly lagging followers."""
     retained_bytes: int = 8 << 20
     """The size limit of those retained entries."""
 

@@ -19,7 +19,7 @@ def begin(state: State, target: str) -> None:
         raise ChangeRefused(f"{target} is not a voter and cannot become leader")
     if target == state.id:
         return
-    deferred_followers.disband(state)
+    deferred_followers.stop_deferring(state)
     leadership.handover = Handover(target, state.now + state.settings.election_timeout_ticks)
     maybe_hand_over(state)
 

@@ -53,7 +53,7 @@ def init(out: Path, key_file: Path, as_json: bool) -> None:
 
     content = load_keys(key_file)
     if content.authority is not None:
-        raise ConfigError(f"{key_file} already names an authority ({content.authority.hex()[:8]}…)")
+        raise ConfigError(f"{key_file} already has a certificate authority ({content.authority.hex()[:8]}…)")
     created = make_authority(out)
     save_keys(key_file, replace(content, authority=created.public_key))
     if as_json:

@@ -61,7 +61,7 @@ class CheckedDataset:
             print_status(warning)
 
 
-def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> CheckedDataset:
+def precheck_files(data: Sequence[str], columns: Sequence[str], metric: str) -> CheckedDataset:
     """Read the files once up front, to report a bad line early. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
     from meshnode.evaluation.metric_precheck import SAMPLE_SIZE

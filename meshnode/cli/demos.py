@@ -56,10 +56,10 @@ def select(
     """
     import msgspec
 
-    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.output_files import check_outputs, write_result
 
-    given = look_at(data, columns, metric)
+    given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
     body = {
         "program": program,

@@ -115,7 +115,7 @@ def evaluate(
 
     DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV or Parquet, optionally compressed. - is standard input.
     """
-    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
     from meshnode.cli.file_options import config_files
@@ -128,7 +128,7 @@ def evaluate(
     )
     attached = {"--resume": resume, "--out": out, "--junit": junit, "--fail-under": fail_under}
     check_detach(detach, name, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
-    found = look_at(data, columns, metric)
+    found = precheck_files(data, columns, metric)
     if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "needs data that can be read again, and excludes --resume, --out and --junit"
         raise click.BadParameter(what, param_hint="--repeat")

@@ -44,7 +44,7 @@ def run(
     DATA are the same files as for `eval`, but need no labels. The exit code is 1 if all rows failed, or if a server or
     the network made any row fail.
     """
-    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.eval_rows import parse_row
     from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
     from meshnode.cli.file_options import config_files
@@ -60,7 +60,7 @@ def run(
     elif not detach:
         raise click.UsageError("specify where to write the rows, for example --out labelled.csv")
     options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), **flags)
-    dataset = look_at(data, columns, NO_METRIC)
+    dataset = precheck_files(data, columns, NO_METRIC)
     options["total"] = dataset.total
     config = temporary_node_config(app, seed, key_file) if app or seed else None
     check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])

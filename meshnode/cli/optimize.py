@@ -118,7 +118,7 @@ def optimize(
 
     The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
     """
-    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.file_options import config_files, read_object
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.temporary_node import temporary_node_config
@@ -128,8 +128,8 @@ def optimize(
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     check_detach(detach, name, {"--resume": settings["run"], "--out": out, "--runs": url})
-    found = look_at(data, columns, metric)
-    training = look_at([train], columns, metric) if train is not None else None
+    found = precheck_files(data, columns, metric)
+    training = precheck_files([train], columns, metric) if train is not None else None
     settings |= {
         "metric": metric,
         "train": training.examples if training is not None else None,
@@ -238,14 +238,14 @@ def _rich_bar(program: str, budget: int) -> Iterator[Show]:
         TextColumn("{task.description}", markup=False),
         BarColumn(),
         MofNCompleteColumn(),
-        TextColumn("{task.fields[told]}", markup=False),
+        TextColumn("{task.fields[label]}", markup=False),
         TimeElapsedColumn(),
     )
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(program, total=budget, told="")
+        task = bar.add_task(program, total=budget, label="")
 
         def show(progress: OptimisationProgress) -> None:
             label = f"best {progress.score:.2f} (trial {progress.best}), base {progress.base_score:.2f}"
-            bar.update(task, completed=progress.done, told=label)
+            bar.update(task, completed=progress.done, label=label)
 
         yield show

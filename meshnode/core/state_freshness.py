@@ -63,7 +63,7 @@ class Freshness:
 
     @property
     def problem(self) -> str | None:
-        """Why the copy is not current, in one line; None if it is."""
+        """A one-line reason why the copy is not current, or None if it is current."""
         if (level := self.level) == "current":
             return None
         return f"shared state is {level} on this node: {self._outage() or 'it has not synced since it started'}"

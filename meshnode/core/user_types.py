@@ -8,7 +8,7 @@
 
 A type is identified as `module:qualname`. Only the module's last component must match, because an app's file is loaded
 under several names. The receiver imports nothing: it constructs only registered types and types found in the app's
-modules (`look_in`). Any other object becomes a `StandIn`, which holds the fields and can be forwarded.
+modules (`allow_types_from`). Any other object becomes a `StandIn`, which holds the fields and can be forwarded.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], 
     _by_type[kind] = _by_name[known.name] = known
 
 
-def look_in(module: str) -> None:
+def allow_types_from(module: str) -> None:
     """Allow deserializing the dataclasses, models and enums that this module defines or imports."""
     _places.setdefault(module)
 
@@ -143,7 +143,7 @@ def make(name: str, held: Any) -> Any:
 
 
 def find(name: str) -> type | None:
-    """Find a dataclass, model or enum by name in the modules passed to `look_in`."""
+    """Find a dataclass, model or enum by name in the modules passed to `allow_types_from`."""
     module, _, own = name.rpartition(":")
     fallback = None
     for module_name in _places:

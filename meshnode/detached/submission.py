@@ -23,7 +23,7 @@ from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.journal import user_at_host
 from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_options, check_program_and_metric
-from meshnode.evaluation.scheduler.eligible_nodes import still_has, why_none
+from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_has
 from meshnode.evaluation.state_loading import state_as_json, state_as_object
 from meshnode.evaluation.store.copies import Delta, fence_of
 from meshnode.evaluation.store.runs import LAST, Checkpoint, Run, new_run
@@ -121,7 +121,7 @@ class Submitter:
             hint = did_you_mean(program, offered, end=" ")
             raise UnknownMethod(f"no node has the program {program!r}; {hint}they have: {', '.join(offered) or 'none'}")
         if not any(still_has(one, program, tags) for one in members):
-            raise why_none(members, program, tags)
+            raise no_eligible_node_error(members, program, tags)
         settings = Settings(
             metric=options["metric"],
             state=to_json(options["base"]) if options.get("base") else options.get("state"),

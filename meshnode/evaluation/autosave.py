@@ -43,7 +43,7 @@ class AutosaveJournal:
 
     @property
     def save_error(self) -> str | None:
-        """A message for the caller if the store lacks any part of the run."""
+        """An error message if part of the run could not be saved, otherwise None."""
         return self._store.problem or self._error
 
     async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:

@@ -211,7 +211,7 @@ class Evaluation:
         try:
             await self._task_context.ready()
             self._fleet.open()
-            waits = report_wait_reasons(self._mesh, lambda: self._tally.done, self._crowded, self._wait_for)
+            waits = report_wait_reasons(self._mesh, lambda: self._tally.done, self._contention_reason, self._wait_for)
             for helper in (self._read(), self._tick_loop(), self._fleet.follow(), waits, self._poll_spend()):
                 helpers.append(self._loop.create_task(helper))
                 helpers[-1].add_done_callback(self._helper_ended)
@@ -318,7 +318,7 @@ class Evaluation:
             scored = self._settings.metric != NO_METRIC
             self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent, scored=scored))
 
-    def _crowded(self) -> str | None:
+    def _contention_reason(self) -> str | None:
         names = sorted(self._fleet.names[node] for node in self._plan.crowded())
         if not names:
             return None
@@ -380,7 +380,7 @@ class Evaluation:
         self._abort(spent)
 
     def count(self, index: int, node: str) -> None:
-        """Score the stored reply."""
+        """Accept and score the reply that `judge` stored for this call."""
         pending = self._pending[index]
         assert pending.reply is not None, "Count follows the reply it counts"
         name = self._fleet.names[node]

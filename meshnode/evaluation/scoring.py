@@ -19,7 +19,7 @@ METRIC_THREADS = 8
 
 
 class Scorer:
-    """Makes rows and hands each to `finished`, on the loop. A named metric is computed by the workers."""
+    """Builds rows and passes each to `finished` on the event loop. A named metric is computed by the workers."""
 
     def __init__(self, metric: str | metrics.Metric, finished: Callable[[Row], None]) -> None:
         self._metric = None if isinstance(metric, str) else metric

@@ -103,7 +103,7 @@ def account_of(finished: Finished) -> Account | None:
 
 
 def _forward_row(finished: Finished, first: int) -> StoredRow:
-    """A row in the other stored format, that of named DSPy runs; a placeholder if it is in neither."""
+    """Decode a row in the format of named DSPy runs, or return a placeholder if that fails too."""
     index, score = finished.index - first, finished.score
     try:
         inputs, prediction, account = read_forward(finished.outcome)

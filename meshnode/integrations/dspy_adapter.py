@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from meshnode.integrations.dspy_provider import expect_a_mesh, offer_here
+from meshnode.integrations.dspy_provider import register_in_worker, register_placeholder
 from meshnode.programs.adapters import register_adapter
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def install() -> None:
     """Register the `mesh/NAME` provider with DSPy, and the DSPy adapter with meshnode."""
-    expect_a_mesh()
+    register_placeholder()
     register_adapter(_DspyAdapter())
 
 
@@ -48,4 +48,4 @@ class _DspyAdapter:
         return with_model(app, metric)
 
     def on_worker_start(self) -> None:
-        offer_here()
+        register_in_worker()

@@ -62,7 +62,7 @@ def bind_gateway_socket() -> socket.socket:
     return _bound(0 if is_taken else _reserved_socket().getsockname()[1])
 
 
-def expect_a_mesh() -> None:
+def register_placeholder() -> None:
     """Register mesh/… before connecting, so that an early request gets a helpful error and can be retried."""
 
     def begin() -> None:
@@ -97,7 +97,7 @@ def offer(reach: Callable[[], GatewayAddress]) -> Callable[[], None]:
     return stop
 
 
-def offer_here() -> None:
+def register_in_worker() -> None:
     """Register the provider in a worker process. If the node has no gateway, requests fail with an explanation."""
     if BASE_VARIABLE in os.environ:
         offer(worker_gateway_address)

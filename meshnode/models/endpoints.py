@@ -70,12 +70,12 @@ class Endpoint:
         self._unmetered = with_throttle(limited, Throttle(settings.parallel))
         if guard is not None:
             limited = billable_only(guard)(limited)
-        limited = self._with_pace(limited)
+        limited = self._with_latency_reports(limited)
         self._backend = with_statistics(
             with_breaker(with_throttle(limited, self._throttle), self._breaker), self.figures
         )
 
-    def _with_pace(self, backend: Backend) -> Backend:
+    def _with_latency_reports(self, backend: Backend) -> Backend:
         """Report each successful request's concurrency, duration and tokens to `on_answered`."""
 
         async def answer(call: Call) -> Answer:
@@ -168,7 +168,7 @@ class Endpoint:
             timeout_s=self.settings.timeout_s,
         )
 
-    def is_as(self, other: object) -> bool:
+    def has_same_settings(self, other: object) -> bool:
         """Return whether both endpoints have the same settings and API key."""
         return isinstance(other, Endpoint) and (self.settings, self._key) == (other.settings, other._key)
 

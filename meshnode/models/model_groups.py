@@ -191,7 +191,7 @@ class ModelGroup:
             timeout_s=sum(offer.timeout_s for offer in members),
         )
 
-    def is_as(self, other: object) -> bool:
+    def has_same_settings(self, other: object) -> bool:
         """Return whether both groups have the same settings."""
         return isinstance(other, ModelGroup) and self.settings == other.settings
 

@@ -36,7 +36,7 @@ from meshnode.models.limits.middleware import warn_without_price, with_limits
 from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
-from meshnode.models.limits.spend_records import GetSpend, Spending
+from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.model_groups import ModelGroup
 from meshnode.models.remote_endpoints import (
@@ -101,7 +101,7 @@ class Models:
         self._changed = asyncio.Event()
         self._offers_fetched = asyncio.Event()  # set after the initial fetch of peers' offers
         self._peer_requests: Counter[str] = Counter()  # in-flight requests by calling node id
-        self.spending = Spending(config.data_dir)
+        self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
@@ -283,7 +283,7 @@ class Models:
                 )
                 endpoint = Endpoint(name, settings, self._node_id, self._changed.set, middleware)
             known = self._endpoints.get(name)
-            is_new = known is None or not known.is_as(endpoint)
+            is_new = known is None or not known.has_same_settings(endpoint)
             if is_new:
                 made[name] = endpoint
                 warn_without_price(name, settings)
@@ -384,7 +384,7 @@ class Models:
             async with asyncio.timeout(timeout_s):
                 for endpoint in self._endpoints.values():
                     await endpoint.figures.idle()
-                await self.limits.give_back()
+                await self.limits.release_leases()
                 await self._spend_copies.push()
         except TimeoutError:
             log.warning("timed out draining model requests", calls=self._peer_requests.total())

@@ -92,7 +92,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         self.dispatch.on_left(replication.lost)
         backend = NodeStateBackend(config.variables_url, self.mesh, self.spans)
         self.stack.push_async_callback(backend.close)
-        self.mesh.keep_variables_in(backend.state)
+        self.mesh.track_writes_in(backend.state)
         declared = self.app.variables if self.app is not None else {}
         demos = Demos(
             self.mesh,
@@ -203,7 +203,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         self.mesh.attach(replication)
         receivers = {
             RAFT: replication.receive,
-            REACHED: replication.receive_reached,
+            REACHED: replication.receive_follower_position,
             SUBMIT: replication.receive_submit,
             SUBMITTED: replication.receive_answer,
         }

@@ -84,7 +84,7 @@ class BlockingMesh:
         except BaseException:
             self._stop_loop()
             raise
-        self._stop_offering = offer(self._reach_models)
+        self._stop_offering = offer(self._start_private_gateway)
 
     @property
     def me(self) -> Member:
@@ -312,7 +312,7 @@ class BlockingMesh:
         """Warn once if the model configured in DSPy is not the one that will be used."""
         app = self._node.app
         if app is not None and "dspy" in sys.modules and not self._warned_of_model:
-            self._warned_of_model = self._dspy("default_lm").warn_of_another(app, program, instead)
+            self._warned_of_model = self._dspy("default_lm").warn_if_model_differs(app, program, instead)
 
     def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh and wait for the result; see `meshnode.pipelines`."""
@@ -344,7 +344,7 @@ class BlockingMesh:
     ) -> None:
         self.close()
 
-    def _reach_models(self) -> GatewayAddress:
+    def _start_private_gateway(self) -> GatewayAddress:
         """Start a private model gateway for this process. Never blocks, so it is safe on the node's loop.
 
         Unlike the node's HTTP server, it keeps its address across reconnects.

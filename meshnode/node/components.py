@@ -128,7 +128,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
                 self.membership.move(host)
 
     async def leave(self) -> None:
-        """After the drain: hand over votes and leases, say goodbye, and let the workers become idle."""
+        """After the drain: hand over votes and leases, announce the departure, and let the workers become idle."""
         limit_s = self.config.leave_timeout_s
         await self.detached.ownership.close()
         await asyncio.gather(self._hand_over(), self.models.drain(limit_s))

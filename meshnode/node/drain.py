@@ -28,7 +28,7 @@ _POLL_S = 0.02
 
 
 def drain_timeout_s(config: Config, *, graceful: bool) -> float:
-    """The time limit of a drain. graceful: the node was told to leave, rather than closed by the program it runs in.
+    """The time limit of a drain. graceful: an operator requested it, as opposed to the host program closing the node.
 
     `leave_timeout_s` was this limit in earlier releases, so it applies if only that is set.
     """
@@ -80,7 +80,7 @@ class Drain:
         return bool(origin.mark or origin.run or origin.program) and self._requests() > 0
 
     async def _flush(self) -> None:
-        """Make a round trip behind the last responses, so that the gossiped goodbye cannot overtake them."""
+        """Make a round trip behind the last responses, so that the gossiped leave message cannot overtake them."""
         channel, timeout_s = self._parts.channels["inference"], self._parts.config.leave_timeout_s
         peers = [peer for peer in self._parts.channels.peers() if channel.is_linked(peer)]
         trips = (self._dispatch.request(peer, DeliveryBarrier(), timeout_s=timeout_s) for peer in peers)

@@ -31,7 +31,7 @@ class NodeMesh:
         """Attach the replicated state."""
         self._state = state
 
-    def keep_variables_in(self, state: State) -> None:
+    def track_writes_in(self, state: State) -> None:
         """Make tasks requested by this node see its earlier writes to `state`."""
         self._variables = state
 

@@ -20,7 +20,7 @@ MIN_TRIALS = 4
 
 
 def importance_of(trials: Iterable[Trial]) -> list[dict[str, Any]]:
-    """[{setting, share, best, mean}], the most important first; `best` is the value that scored most on average."""
+    """Return [{setting, share, best, mean}], most important first. `best` is the value with the highest mean."""
     scored = [trial for trial in trials if trial.is_scored and not trial.error]
     if len(scored) < MIN_TRIALS:
         return []

@@ -34,7 +34,7 @@ def show_progress(label: str = "", *, to: TextIO | None = None) -> Callable[[Any
 
 
 def describe(progress: AnyProgress) -> str:
-    """One line: done of total, score, failures, rate, time left, and what each node did."""
+    """Format one line with the rows done, score, failures, rate, time left and rows per node."""
     total = _total(progress)
     parts = [f"{progress.done}/{total}" if total else f"{progress.done}", f"score {progress.score:.2f}"]
     if isinstance(progress, OptimisationProgress):

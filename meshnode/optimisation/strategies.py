@@ -130,7 +130,7 @@ class Genetic:
         return [self._child() for _ in range(self._size - self._elite)]
 
     def learn(self, trials: Sequence[Trial]) -> None:
-        """The elite and their children are the next population."""
+        """Form the next population from the elite and their children."""
         survivors = self._population if len(self._population) < 2 else _fittest(self._population)[: self._elite]
         self._population = [*survivors, *trials]
 

@@ -19,7 +19,7 @@ class ProgramAdapter(Protocol):
         """Wrap the program in a function that a worker calls with the inputs."""
 
     def name_of(self, program: Any) -> str | None:
-        """The name in the app if the program is a remote proxy, otherwise None."""
+        """Return a remote proxy's program name, or None if the program is local."""
 
     def state_of(self, program: Any) -> bytes:
         """Serialize the program's state as JSON. Raises InvalidInput."""

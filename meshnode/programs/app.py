@@ -340,7 +340,7 @@ def load_app(location: str, folder: Path | None = None) -> App:
     code.
     """
     if _runs_a_loop():
-        return _begin_to_load(location, folder).result()
+        return _load_in_thread(location, folder).result()
     module_name, colon, attribute = location.rpartition(":")
     if not colon or not module_name or not attribute:
         raise AppError(f"app {location!r}: write MODULE:ATTR, for example {_likely_meant(location)}")
@@ -381,7 +381,7 @@ def _likely_meant(location: str) -> str:
 
 async def load_app_aside(location: str, folder: Path | None = None) -> App:
     """Run `load_app` in a thread, without blocking the event loop."""
-    return await asyncio.wrap_future(_begin_to_load(location, folder))
+    return await asyncio.wrap_future(_load_in_thread(location, folder))
 
 
 def _runs_a_loop() -> bool:
@@ -389,7 +389,7 @@ def _runs_a_loop() -> bool:
     return asyncio is not None and asyncio._get_running_loop() is not None
 
 
-def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
+def _load_in_thread(location: str, folder: Path | None) -> Future[App]:
     """Load an app in a thread with no running loop, because the import may start one."""
     loaded: Future[App] = Future()
 
@@ -397,7 +397,7 @@ def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
         own = asyncio.new_event_loop()
         asyncio.set_event_loop(own)  # as the main thread has one, for `get_event_loop()` and `nest_asyncio.apply()`
         try:
-            with _signals_left_alone():
+            with _ignore_signal_handlers():
                 app = load_app(location, folder)
         except BaseException as error:
             loaded.set_exception(error)
@@ -412,7 +412,7 @@ def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
 
 
 @contextlib.contextmanager
-def _signals_left_alone() -> Iterator[None]:
+def _ignore_signal_handlers() -> Iterator[None]:
     """Let this thread set signal handlers without effect: Python refuses them here, and the node has its own."""
     thread, real = threading.get_ident(), signal.signal
 

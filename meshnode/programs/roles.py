@@ -199,7 +199,7 @@ def _role_of(name: str, part: Part, path: str) -> Role:
 
 
 def builders_of(declared: Ecosystem, path: str | None = None) -> Iterator[tuple[str, Callable[[], Any]]]:
-    """A builder, as `App.program` takes them, for each role that is a function."""
+    """Return a program builder for each role that is a function."""
     path = path or declared.name
     for name, part in declared.parts.items():
         if isinstance(part.run, Ecosystem):

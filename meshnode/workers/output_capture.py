@@ -18,7 +18,7 @@ from meshnode.core.host.worker_log_config import inherited_log_setup
 _STDERR = 2
 
 #: Fields of the current run that are added to each log record.
-log_context: ContextVar[Mapping[str, str]] = ContextVar("said_in_logs", default=MappingProxyType({}))
+log_context: ContextVar[Mapping[str, str]] = ContextVar("log_context", default=MappingProxyType({}))
 
 
 class WorkerOutput:

@@ -22,7 +22,7 @@ from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.referenced_globals import ReferencedGlobals
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
-from meshnode.workers.program_lifecycle import LifeCycle, has_life_cycle
+from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
 #: The builders of a program and of its app's language model.
@@ -150,7 +150,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         if values is not None and not copies:
             check_keys(values, app.variables)
         variables = {} if values is None else variables_of(values, app.variables)
-        given = None if values is None or copies else _give_state(instance, values)
+        given = None if values is None or copies else _apply_state(instance, values)
     except (AppError, InvalidInput) as error:
         raise type(error)(f"program {name!r}: {redacted_message(error)}") from None
     except Interrupted:
@@ -162,7 +162,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
     own_call = partial(_isolate_calls, state=given, package=builder.__module__, keeps=app.keeps.get(name, "nothing"))
     if has_life_cycle(instance):
         try:
-            life = LifeCycle(instance, own_call, package=builder.__module__)
+            life = ProgramLifecycle(instance, own_call, package=builder.__module__)
         except AppError as error:
             raise AppError(f"program {name!r}: {redacted_message(error)}") from None
         return Program(
@@ -192,7 +192,7 @@ def _read_state(state: bytes) -> Mapping[str, Any]:
     return values
 
 
-def _give_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | None:
+def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Load the state into the program, or return the state to pass to each call."""
     load = getattr(instance, "load_state", None)
     if callable(load):

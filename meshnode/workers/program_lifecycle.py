@@ -59,7 +59,7 @@ class TrackedVariables(Mapping[str, Any]):
         return len(self._values)
 
 
-class LifeCycle:
+class ProgramLifecycle:
     """Initializes copies of a program on demand. Thread-safe.
 
     adapt: wraps a copy's `forward` as `(inputs, session)`.

@@ -325,7 +325,7 @@ class WorkerSupervisor:
         if successor is not None:
             self.retire(successor)
 
-    def _relieve(self, member: SupervisedWorker) -> None:
+    def _replace_stuck(self, member: SupervisedWorker) -> None:
         """Start a replacement for a stuck worker: now if memory allows, otherwise once it is idle."""
         position = member.place
         if member.retiring or position.worker != member.name or position.retry is not None:
@@ -422,7 +422,7 @@ class WorkerSupervisor:
                 if why:
                     self.kill(member, why)
                 elif member.stuck and now >= member.stuck_at + STUCK_S:
-                    self._relieve(member)
+                    self._replace_stuck(member)
 
     def _kill_reason(self, member: SupervisedWorker, now: float, ping_s: float) -> str:
         """Return the reason to kill a worker, or "" if it is healthy."""

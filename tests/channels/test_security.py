@@ -263,14 +263,14 @@ async def test_unused_connection_is_rejected_after_expulsion(zeromq: Mesh) -> No
         await asyncio.get_running_loop().run_in_executor(None, context.term)
 
 
-async def test_knock_is_called_before_connecting(zeromq: Mesh) -> None:
+async def test_introduction_is_sent_before_connecting(zeromq: Mesh) -> None:
     keys = Keys()
-    knocked: list[str] = []
+    introduced: list[str] = []
     a = await zeromq.open(
-        "a", security=msgspec.structs.replace(keys.make("a"), send_introduction=knocked.append), introduce=False
+        "a", security=msgspec.structs.replace(keys.make("a"), send_introduction=introduced.append), introduce=False
     )  # fmt: skip
     b = await zeromq.open("b", security=keys.make("b"), introduce=False)
     keys.introduce({"a": a, "b": b})
-    assert knocked == []
+    assert introduced == []
     assert await a["inference"].request("b", "echo", b"1", timeout_s=20) == b"1"
-    assert knocked == ["b"]
+    assert introduced == ["b"]

@@ -112,7 +112,7 @@ class MemberTable:
 
     @property
     def live(self) -> int:
-        """How many other members are alive or suspect."""
+        """The number of other members that are alive or suspect."""
         return len(self._live)
 
     def live_ids(self) -> set[str]:

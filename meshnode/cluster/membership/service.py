@@ -310,13 +310,13 @@ class Membership:
         self._run(effects)
         return answer
 
-    def answer_reach(self, message: ChannelPing, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
+    def answer_channel_ping(self, message: ChannelPing, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
         """Answer a ping that came over the coordination channel."""
         return self._swim.reached(message.ping)
 
     def responders(self) -> dict[type[Request[Any]], Callable[[Any, Caller], Any]]:
         """Return the request handlers for the coordination channel."""
-        return {PushPull: self.answer_push_pull, ChannelPing: self.answer_reach}
+        return {PushPull: self.answer_push_pull, ChannelPing: self.answer_channel_ping}
 
     def tick(self) -> list[Effect]:
         """Advance the core by the elapsed time. The driver calls this when a timer is due."""

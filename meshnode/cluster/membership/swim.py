@@ -173,10 +173,10 @@ class Swim:
         True once the broadcast queues are empty, or enough peers have acknowledged the leave and no user event is
         pending.
         """
-        waiting, told = self._view.broadcasts, self._prober.leave_acks
+        waiting, acked = self._view.broadcasts, self._prober.leave_acks
         if not len(waiting):
             return True
-        return not len(waiting.user_events) and (len(told) >= _LEAVE_ACKS_MIN or told >= self._view.table.live_ids())
+        return not len(waiting.user_events) and (len(acked) >= _LEAVE_ACKS_MIN or acked >= self._view.table.live_ids())
 
     def tick(self, ticks: int = 1) -> list[Effect]:
         """Advance time by `ticks`."""
@@ -437,8 +437,8 @@ class Swim:
     def _gossip_to(self, members: Iterable[MemberEntry]) -> None:
         view = self._view
         for known in members:
-            told = (known.claim,) if known.claim and self.settings.buddies else ()
-            updates = view.broadcasts.take(_GOSSIP_ROOM, view.retransmissions, *told)
+            first = (known.claim,) if known.claim and self.settings.buddies else ()
+            updates = view.broadcasts.take(_GOSSIP_ROOM, view.retransmissions, *first)
             if updates:
                 gossip = Gossip(self.me.node_id, updates)
                 self._out.append(Send(known.record.address, gossip, known.record.node_id))

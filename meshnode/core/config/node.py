@@ -156,7 +156,7 @@ class Config(BaseSettings):
 
     @property
     def sources(self) -> dict[str, str]:
-        """Where each setting's value came from: "default", "mesh.toml:3", "MESHNODE_PORT", "--port", "argument"."""
+        """The source of each setting's value: "default", "mesh.toml:3", "MESHNODE_PORT", "--port", "argument"."""
         return {name: self._sources.get(name, "default") for name in type(self).model_fields}
 
     @classmethod

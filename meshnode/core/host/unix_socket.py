@@ -40,7 +40,7 @@ class UnixSocketServer:
     def __init__(self, handler: ConnectionHandler) -> None:
         self._handler = handler
         self._directory = require_socket_directory()
-        self.path = str(Path(self._directory) / "door")
+        self.path = str(Path(self._directory) / "sock")
         self._server: asyncio.Server | None = None
         self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 

@@ -29,7 +29,7 @@ def to_json(value: Any, unknown: Callable[[Any], Any] | None = None) -> bytes:
 def to_common_json(
     value: Any, unknown: Callable[[Any], Any] | None = None, *, order: Literal["sorted"] | None = None
 ) -> bytes:
-    """Encode for readers that reject lone surrogates, such as consensus, by writing them as literal text."""
+    """Encode JSON for strict parsers, such as the one in `consensus`: lone surrogates become literal text."""
     try:
         return msgspec.json.encode(value, enc_hook=unknown, order=order)
     except UnicodeEncodeError:

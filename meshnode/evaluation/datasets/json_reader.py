@@ -13,7 +13,7 @@ from typing import Any
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text, too_long
-from meshnode.evaluation.datasets.json_wrapper import examples_within, is_holder
+from meshnode.evaluation.datasets.json_wrapper import examples_within, is_example_list
 
 _GAP = re.compile(r"[\s\x1e]*")  # \x1e begins each value in a JSON text sequence (RFC 7464)
 _LONGEST_WORD = 12  # a truncated literal or escape is reported at its start
@@ -152,7 +152,7 @@ class _JsonValueReader:
             if self.peek() != ":":
                 raise self.error("JSON is malformed: a colon is missing after a name")
             self._go_to(self._at + 1)
-            if self.peek() == "[" and is_holder(name):
+            if self.peek() == "[" and is_example_list(name):
                 if found:
                     raise self.error(f"there are examples under {found!r} and {name!r}; keep one list per file")
                 found = name

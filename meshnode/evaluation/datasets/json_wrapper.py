@@ -23,8 +23,8 @@ _LABEL = "answer"
 _BY_ROWS = 'write it with df.to_json("data.jsonl", orient="records", lines=True)'
 
 
-def is_holder(name: str) -> bool:
-    """Whether a list of this name in an object is the list of examples."""
+def is_example_list(name: str) -> bool:
+    """Return whether this key of a wrapper object names its list of examples."""
     return name.casefold() in _HOLDERS
 
 
@@ -35,7 +35,7 @@ def examples_within(value: dict[str, Any], error: Callable[[str], InvalidInput])
     if _LABEL in value:
         return [value]
     lists = {name: rows for name, rows in value.items() if _are_objects(rows)}
-    holders = [name for name in lists if is_holder(name)]
+    holders = [name for name in lists if is_example_list(name)]
     if not holders and len(lists) == 1:
         [(name, rows)] = lists.items()
         if (len(value) == 1 and name not in _PARTS) or all(_LABEL in row for row in rows):

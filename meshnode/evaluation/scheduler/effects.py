@@ -25,7 +25,7 @@ class Cancel(msgspec.Struct, frozen=True):
 
 
 class Count(msgspec.Struct, frozen=True):
-    """This call's reply is the outcome of its example."""
+    """Accept this call's reply as the outcome of its example."""
 
     call: int
     index: int
@@ -33,7 +33,7 @@ class Count(msgspec.Struct, frozen=True):
 
 
 class Fail(msgspec.Struct, frozen=True):
-    """This example is a failed row: `reason` is what the last call failed with."""
+    """Record this example as a failed row. `reason` is the last call's error."""
 
     index: int
     node: str

@@ -34,10 +34,10 @@ _FAILURES = {
 
 def can_run(member: Member, program: str, tags: Mapping[str, str]) -> bool:
     """Return whether a member is an alive or suspect node with the program, slots and all these tags."""
-    return member.slots > 0 and still_has(member, program, tags)
+    return member.slots > 0 and still_offers(member, program, tags)
 
 
-def still_has(member: Member, program: str, tags: Mapping[str, str]) -> bool:
+def still_offers(member: Member, program: str, tags: Mapping[str, str]) -> bool:
     """Like `can_run`, but includes nodes that are draining or replacing workers, which still finish their tasks."""
     return (
         member.state in ("alive", "suspect")
@@ -51,7 +51,7 @@ def versions_of(members: Iterable[Member], program: str) -> dict[str, list[str]]
     """Map each known app version to the names of the nodes that offer this program from it."""
     found: dict[str, list[str]] = {}
     for member in members:
-        if member.app and still_has(member, program, {}):
+        if member.app and still_offers(member, program, {}):
             found.setdefault(member.app, []).append(member.name)
     return {version: sorted(found[version]) for version in sorted(found)}
 
@@ -67,7 +67,7 @@ def require_single_version(members: Iterable[Member], program: str) -> None:
         )
 
 
-def why_none(others: Iterable[Member], program: str, tags: Mapping[str, str]) -> MeshError:
+def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping[str, str]) -> MeshError:
     """Build an error that explains why no member is eligible and how to fix it."""
     nodes = [member for member in others if member.state == "alive" and member.role == "node"]
     if not nodes:

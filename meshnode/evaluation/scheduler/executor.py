@@ -30,7 +30,7 @@ SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
 
 @dataclass(frozen=True, slots=True)
 class HostFailure:
-    """A program error that may be specific to its host; see `Plan.troubled`."""
+    """A program error that may be specific to its host; see `Plan.failed_on_host`."""
 
     place: str = ""
     pause_s: float = 0.0
@@ -217,7 +217,9 @@ class PlanExecutor:
             return self._plan.answered(send.call, seconds, response.in_line, response.seconds)
         if trouble is DROP:
             return self._plan.drop(send.index)
-        return self._plan.troubled(send.call, place=trouble.place, pause_ticks=int(trouble.pause_s / self._tick_s))
+        return self._plan.failed_on_host(
+            send.call, place=trouble.place, pause_ticks=int(trouble.pause_s / self._tick_s)
+        )
 
     def _failed(self, call: _Call, seconds: float, error: MeshError) -> list[Effect]:
         failure = classify(error, silent=seconds >= call.within_s - 0.5, retry_timeouts=self._retry_timeouts)

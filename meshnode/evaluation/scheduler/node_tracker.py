@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.results import Mode
 from meshnode.evaluation.scheduler.effects import Effect, Starved
-from meshnode.evaluation.scheduler.eligible_nodes import can_run, still_has, why_none
+from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error, still_offers
 from meshnode.evaluation.scheduler.plan import Plan
 from meshnode.mesh import Member, MemberChange, Mesh
 
@@ -72,7 +72,7 @@ class NodeTracker:
         if self._distributed is not False and any(can_run(member, self._program, self._tags) for member in others):
             self.refresh()
         elif self._distributed is True:
-            if (error := self._unless_waiting(why_none(others, self._program, self._tags))) is not None:
+            if (error := self._unless_waiting(no_eligible_node_error(others, self._program, self._tags))) is not None:
                 raise error
         else:
             self._use_this_process()
@@ -120,7 +120,9 @@ class NodeTracker:
             is_alone = not any(member.state == "alive" and member.role == "node" for member in others)
             if is_alone:
                 return starved.reason  # the name, program or state is at fault
-            return type(starved.reason)(f"{why_none(others, self._program, self._tags)}; and here: {starved.reason}")
+            return type(starved.reason)(
+                f"{no_eligible_node_error(others, self._program, self._tags)}; and here: {starved.reason}"
+            )
         if self._distributed == "auto" and starving_s < STARVATION_TIMEOUT_S:
             return None
         return Unreachable(
@@ -151,7 +153,7 @@ class NodeTracker:
             return
         if can_run(member, self._program, self._tags):
             self._see(member, member.slots)
-        elif member.node_id in self._plan.nodes and still_has(member, self._program, self._tags):
+        elif member.node_id in self._plan.nodes and still_offers(member, self._program, self._tags):
             self._perform(self._plan.see(member.node_id, 0, member.busy, ready=False))
         elif member.node_id in self.names:
             gone = Unreachable(f"{member.name} is {member.state}, or no longer offers {self._program!r}")

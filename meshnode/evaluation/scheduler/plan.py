@@ -19,7 +19,7 @@ Handling of failed calls (`Failure`):
     BROKE      the worker crashed or hung     retry elsewhere; a failed row after `max_attempts`
     REJECTED   the input is invalid           a failed row immediately
 
-A reply can also report a host-specific failure, such as an unknown model or a rejected API key (`troubled`). The reply
+A reply can also report a host-specific failure (`failed_on_host`), such as an unknown model or a bad API key. The reply
 is stored, the node backs off, and the example is retried elsewhere. If the node has succeeded before, or all nodes have
 the same problem, the reply becomes the outcome without retry or backoff. An example that would fail everywhere thus
 fails once.
@@ -182,7 +182,7 @@ class Plan:
         self._durations.append(seconds)
         return [*self._drop_calls(example), Count(call, example.index, node.name), *self._assign()]
 
-    def troubled(self, call: int, *, place: str = "", pause_ticks: int = 0) -> list[Effect]:
+    def failed_on_host(self, call: int, *, place: str = "", pause_ticks: int = 0) -> list[Effect]:
         """Handle a reply with a host-specific failure.
 
         place: the failed endpoint's fingerprint, if known. pause_ticks: the backoff before retrying on the same node; 0
@@ -198,7 +198,7 @@ class Plan:
             node.refused(self._now, pause_ticks << min(example.sends - 1, 10))
         else:
             example.avoid.add(node.name)
-            if self._may_do_better(example):
+            if self._has_untried_node(example):
                 node.failed(self._now)
         self._refresh(node)
         self._wait(example)
@@ -319,7 +319,7 @@ class Plan:
         if not example.calls:
             heapq.heappush(self._retry_queue, (example.index, example))
 
-    def _may_do_better(self, example: _Example) -> bool:
+    def _has_untried_node(self, example: _Example) -> bool:
         """Return whether an untried node might succeed after a host-specific failure."""
         endpoints = {self._nodes[name].place for name in example.avoid & self._nodes.keys()} - {""}
         others = [node for node in self._nodes.values() if node.able and node.name not in example.avoid]
@@ -332,7 +332,7 @@ class Plan:
         effects: list[Effect] = []
         waiting: list[tuple[int, _Example]] = []
         for index, example in self._retry_queue:
-            if example.kept is None or not example.avoid or self._may_do_better(example):
+            if example.kept is None or not example.avoid or self._has_untried_node(example):
                 waiting.append((index, example))
                 continue
             call, node = example.kept

@@ -42,7 +42,7 @@ class Autosave(RunWriter):
 
     @property
     def problem(self) -> str | None:
-        """A message for the caller if the store lacks any part of the run."""
+        """An error message if part of the run could not be saved, otherwise None."""
         if self._lost is not None:
             return hide_in_text(f"run {self._run_id} was not kept in full: {self._lost}")
         if self._error is None:

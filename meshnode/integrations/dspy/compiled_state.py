@@ -24,7 +24,7 @@ def state_of(module: Any) -> bytes:
         raise InvalidInput(f"cannot send the program's state: {error} is not serializable") from None
 
 
-def give_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
+def apply_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
     """Apply a state saved by DSPy or found by `mesh.optimize`, as a node would.
 
     Raises InvalidInput, or AppError if it belongs to another program.

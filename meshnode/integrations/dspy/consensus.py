@@ -20,7 +20,7 @@ from consensus.selection.choice import Weights
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation import metrics
-from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
+from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error
 from meshnode.integrations.dspy import state
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.demos import show
@@ -97,7 +97,7 @@ class DemoConsensus(Teleprompter):
             base = msgspec.json.decode(state.dump(program, classes))
             pack(examples)
             if not any(can_run(member, name, {}) for member in self._mesh.members()):
-                raise why_none(self._mesh.members(), name, {})
+                raise no_eligible_node_error(self._mesh.members(), name, {})
         except NotSerializable as error:
             return self._select_locally(program, examples, f"{error} is not serializable")
         except MeshError as error:

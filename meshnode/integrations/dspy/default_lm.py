@@ -51,7 +51,7 @@ def with_model(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
     return judged
 
 
-def warn_of_another(app: App, program: str, instead: str) -> bool:
+def warn_if_model_differs(app: App, program: str, instead: str) -> bool:
     """Warn and return True if the caller's DSPy model differs from the one that will be used.
 
     instead: the API to suggest, which does use the caller's model.

@@ -15,7 +15,7 @@ from meshnode.core.serialization import unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.errors import MeshError, MeshTimeout, Unreachable, WorkerCrashed
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.eligible_nodes import why_none
+from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error
 from meshnode.evaluation.scheduler.executor import HostFailure, PlanExecutor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import NodeTracker
@@ -84,7 +84,7 @@ class ForwardScheduler:
         self._refresh_nodes(loop.time())
         if not self._plan.nodes:
             others = [member for member in self._mesh.members() if member.node_id != self._mesh.me.node_id]
-            raise why_none(others, self._program, {})
+            raise no_eligible_node_error(others, self._program, {})
         caller_context = TaskContext()
         await caller_context.ready()
         number = next(self._numbers)

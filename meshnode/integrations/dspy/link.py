@@ -49,9 +49,9 @@ from meshnode.integrations.dspy.worker import (
     CALL,
     REPLY,
     Recording,
+    allow_app_types,
     check_privileged,
     keeps_of,
-    look_for_types,
     models_of,
 )
 from meshnode.mesh import Mesh
@@ -102,7 +102,7 @@ class Link:
         made = builder()
         if not isinstance(made, dspy.Module):
             raise AppError(f"program {name!r} is a {type(made).__name__}, not a dspy.Module; use mesh.evaluate for it")
-        look_for_types(self._app)
+        allow_app_types(self._app)
         built = Built(made, package=builder.__module__)
         self._built[name] = ProgramBaseline(digest(made), plain_attributes(made), built)
         return built.fresh()  # a copy, so that changes can be detected against the original
@@ -215,7 +215,7 @@ class Link:
         try:
             answer = await forwards.run(example, state_data)
             failure = answer.error
-            if failure is not None and _is_refusal(failure):
+            if failure is not None and _was_rejected(failure):
                 raise InvalidInput(failure.message)
             reply: dict[str, Any] = {} if failure is not None else dict(unpack(answer.prediction)[REPLY])
         except MeshTimeout:  # the call ran, so the timeout is its outcome
@@ -420,7 +420,7 @@ class _ForwardResult:
                     dspy.BaseLM.update_history(lm or dspy.settings.lm or _NULL_HISTORY, {**entry, "response": None})
 
 
-def _is_refusal(error: TaskError) -> bool:
+def _was_rejected(error: TaskError) -> bool:
     """Return whether the node rejected the call before running it. Prediction errors come after the run."""
     return error.type == "InvalidInput" and not error.message.startswith("prediction")
 

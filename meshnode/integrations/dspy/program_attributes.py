@@ -17,11 +17,11 @@ import dspy
 
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
-from meshnode.programs.isolation.program_copies import copied_also
+from meshnode.programs.isolation.program_copies import register_copied_classes
 from meshnode.programs.isolation.state_diff import GONE, differences, name_of, operation_for, put
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
 
-copied_also(dspy.Module, dspy.Example, dspy.Completions)
+register_copied_classes(dspy.Module, dspy.Example, dspy.Completions)
 
 _lock = threading.RLock()
 _WRAPPED = [(("attribute", "forward"),), (("attribute", "aforward"),)]

@@ -15,7 +15,7 @@ import structlog
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.state_loading import state_as_json
-from meshnode.integrations.dspy.compiled_state import give_state
+from meshnode.integrations.dspy.compiled_state import apply_state
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy.structure import submodules
 from meshnode.programs.isolation.copy_on_write_arrays import untouched
@@ -35,7 +35,7 @@ def remote(link: Link, name: str, program: Any = None) -> Any:
     """
     module = link.build(name)
     if program is not None and not isinstance(program, dspy.Module):
-        give_state(module, state_as_json(program), link.known_models())
+        apply_state(module, state_as_json(program), link.known_models())
     elif program is not None:
         module = local(program)
         if not link.fits(name, module):

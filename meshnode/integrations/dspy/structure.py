@@ -15,7 +15,7 @@ from typing import Any
 
 import dspy
 
-from meshnode.core.user_types import look_in
+from meshnode.core.user_types import allow_types_from
 from meshnode.integrations.dspy.codec import TOOL, known_classes
 
 _MODULE_PATH = re.compile(r"\b(?:\w+\.)+(?=\w)")
@@ -96,7 +96,7 @@ def classes_of(module: Any) -> dict[str, Any]:
     """
     for part in submodules(module):
         if not type(part).__module__.startswith("dspy."):
-            look_in(type(part).__module__)
+            allow_types_from(type(part).__module__)
     annotations: list[Any] = []
     for predictor in named_predictors(module).values():
         annotations += [info.annotation for info in predictor.signature.fields.values()]

@@ -19,7 +19,7 @@ from dspy.utils import BaseCallback
 
 from meshnode import account, usage
 from meshnode.core.text.redaction import redacted_message, register_secret
-from meshnode.core.user_types import look_in
+from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, failures, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
@@ -32,7 +32,7 @@ from meshnode.integrations.dspy.structure import classes_of, named_predictors, s
 from meshnode.integrations.dspy_provider import SETTING
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
-from meshnode.programs.isolation.program_copies import Built, copied_also
+from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
@@ -43,7 +43,7 @@ _OPTIONAL_KEYS = {"held", "own"}  # caller-owned attributes; user-defined DSPy s
 _MAX_TEXT_CHARS = 200_000  # maximum characters per string in the LM history
 
 
-copied_also(demos.BootstrappedProgram)
+register_copied_classes(demos.BootstrappedProgram)
 
 
 class ServedProgram:
@@ -121,7 +121,7 @@ class ServedProgram:
         """Return the DSPy context for a run that records only its result."""
         counted = {
             "usage_tracker": MetricsUsageTracker(),
-            "callbacks": _with(FailureCallback()),
+            "callbacks": _callbacks_with(FailureCallback()),
             SETTING: running_here.get(),
         }
         return dspy.context(lm=self._default_model(), trace=[], disable_history=True, **counted)
@@ -271,8 +271,8 @@ class Recording:
 
     def context(self, settings: Mapping[str, Any]) -> Any:
         """DSPy's settings for the run."""
-        told = {"usage_tracker": self._usage, "callbacks": _with(self._failures), "mesh_recording": self}
-        return dspy.context(**settings, trace=self.trace, **told, **{SETTING: running_here.get()})
+        recording = {"usage_tracker": self._usage, "callbacks": _callbacks_with(self._failures), "mesh_recording": self}
+        return dspy.context(**settings, trace=self.trace, **recording, **{SETTING: running_here.get()})
 
     @property
     def usage(self) -> list[tuple[str, dict[str, Any]]]:
@@ -289,7 +289,7 @@ class Recording:
 
         absent: list[str] = []
 
-        def told(value: Any, name: str) -> Any:
+        def encoded(value: Any, name: str) -> Any:
             return encode_lossy(value, self._classes, predictor_of, name, absent)
 
         trace = []
@@ -298,10 +298,10 @@ class Recording:
             like: Any = predictor_of(predictor.signature) if name is None else None
             if name is None and like is None:
                 like = signature_as_data_lossy(predictor.signature, self._classes)
-            trace.append([name, like, told(inputs, "trace.inputs"), told(outputs, "trace.outputs")])
+            trace.append([name, like, encoded(inputs, "trace.inputs"), encoded(outputs, "trace.outputs")])
         index = next((i for i, step in enumerate(self.trace) if step[2] is self.prediction), None)
         reply = {
-            "prediction": told(self.prediction, "prediction") if index is None else None,
+            "prediction": encoded(self.prediction, "prediction") if index is None else None,
             "place": index,  # the trace step whose output is the prediction object
             "trace": trace,
             "usage": [[lm, _plain(entry)] for lm, entry in self.usage],
@@ -375,7 +375,7 @@ def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]]
     """Wrap a `dspy.Module` as a worker callable that uses the models of `@app.lm`."""
     models = models_of(app)
     share_in_worker()  # last: the builders may have configured a cache
-    look_for_types(app)
+    allow_app_types(app)
     return ServedProgram(module, models, app.metrics, package=_builder_module(app, name), keeps=keeps_of(app, name))
 
 
@@ -389,10 +389,10 @@ def _builder_module(app: App, name: str) -> str:
     return "" if builder is None else builder.__module__
 
 
-def look_for_types(app: App) -> None:
+def allow_app_types(app: App) -> None:
     """Allow the types that the modules of the app's programs define or import."""
     for builder in app.programs.values():
-        look_in(builder.__module__)
+        allow_types_from(builder.__module__)
 
 
 def models_of(app: App) -> list[Any]:
@@ -407,8 +407,8 @@ def _recorded(lm: Any) -> Any:
     return lm
 
 
-def _with(told: FailureCallback) -> list[Any]:
-    return [*(dspy.settings.get("callbacks") or []), told]
+def _callbacks_with(callback: FailureCallback) -> list[Any]:
+    return [*(dspy.settings.get("callbacks") or []), callback]
 
 
 def _remember(entry: dict[str, Any]) -> None:

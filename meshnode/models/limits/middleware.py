@@ -18,7 +18,7 @@ from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import RequestProfile, profile_of
 from meshnode.models.limits.reservations import Reservations, Risk
 from meshnode.models.limits.service import WAIT_S, LimitService, clock
-from meshnode.models.limits.spend_records import Spending
+from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.upstream_errors import SHOULD_RETRY
@@ -41,7 +41,7 @@ def _unpriced(name: str) -> str:
 
 
 def with_limits(
-    backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: Spending
+    backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: SpendRecords
 ) -> Backend:
     """Wrap a backend to enforce the mesh's limits and record spending."""
     return _LimitedBackend(backend, name, settings, limits, spending).answer
@@ -61,7 +61,7 @@ class _LimitedBackend:
     """One endpoint's admission and accounting."""
 
     def __init__(
-        self, backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: Spending
+        self, backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: SpendRecords
     ) -> None:
         self._backend = backend
         self._name = name

@@ -214,7 +214,7 @@ class LimitService:
                 found[reported] = found.get(reported, 0) + 1
         return found
 
-    async def give_back(self) -> None:
+    async def release_leases(self) -> None:
         """Release this node's leases at shutdown."""
         while self._renewal is not None:
             await asyncio.wait([self._renewal])

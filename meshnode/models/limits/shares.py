@@ -30,7 +30,7 @@ from typing import Protocol
 
 from consensus.machines.ledger import SILENT_MS, SLICE_MS, Given, Kind, Per, Rules, Take, Taken, Want
 from meshnode.models.limits.leases import WINDOWED, AccountLeases, BudgetLease, Charge
-from meshnode.models.limits.turns import TICKET_AFTER_S, TICKET_S, Turns
+from meshnode.models.limits.turns import TICKET_AFTER_S, TICKET_S, TicketQueue
 
 SLICE_S = SLICE_MS / 1000
 SOON_S = 0.02  # minimum interval between Takes while they are fully granted
@@ -80,7 +80,7 @@ class Shares:
         before: Mapping[tuple[str, int], int] | None = None,
         can_grant: Callable[[str, Kind, int, float], bool] = lambda *_: True,
     ) -> None:
-        self.turns = Turns(node)
+        self.turns = TicketQueue(node)
         self._can_grant = can_grant
         self.waiting: dict[Charge, None] = {}
         self.due_s = math.inf  # when to call `next_take`

@@ -75,7 +75,7 @@ class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
     only: str = ""
 
 
-class Spending:
+class SpendRecords:
     """A node's spend records, stored in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:

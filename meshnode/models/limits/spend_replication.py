@@ -19,7 +19,7 @@ from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Member, Mesh, Request
-from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, GetSpend, Spending, SpendTotal
+from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, GetSpend, SpendRecords, SpendTotal
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -57,7 +57,7 @@ class SpentBySource(Request[dict[str, list[SpendTotal]]], array_like=True, froze
 class SpendReplication:
     """Sends, stores and serves copies of spend records."""
 
-    def __init__(self, mesh: Mesh, node_id: str, spending: Spending) -> None:
+    def __init__(self, mesh: Mesh, node_id: str, spending: SpendRecords) -> None:
         self._mesh = mesh
         self._node_id = node_id
         self._spending = spending

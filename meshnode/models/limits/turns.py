@@ -14,7 +14,7 @@ TICKET_AFTER_S = 5.0  # time at the head of a queue after which a request draws 
 TICKET_S = 4.0  # lifetime of an announcement, which is repeated with every lease request
 
 
-class Turns:
+class TicketQueue:
     """The tickets known to one node. own: its lowest ticket by account."""
 
     def __init__(self, node: str) -> None:

@@ -25,7 +25,10 @@ def unsupported(field: str, what: str = "", advice: str = "") -> InvalidInput:
 
 
 class FieldPolicy:
-    """Top-level fields, as space-separated names. `ignored` holds hints that do not change a request's meaning."""
+    """The translation rule for each top-level request field. Attributes hold space-separated field names.
+
+    `ignored` holds hints that do not change a request's meaning.
+    """
 
     def __init__(self, *, copied: str, translated: str, ignored: str, rejected: str) -> None:
         self.copied, self.ignored, self.rejected = copied.split(), ignored.split(), rejected.split()

@@ -17,7 +17,7 @@ MIN_LOST_S = 10.0  # minimum model time lost per window before growing
 
 
 class CacheSizeController:
-    """The cache size controller.
+    """Resizes the node's cache shard according to the time lost to evictions.
 
     Facts: cumulative model seconds `SAVED` and `MISSED`, bytes `HELD`, and the recent fraction `LOST` to evictions.
     """

@@ -43,7 +43,7 @@ class Step:
 
 
 @dataclass
-class _Pace:
+class _LatencyEstimate:
     """Ratio estimator of seconds per unit of size (Cochran, Sampling Techniques, section 2.11)."""
 
     calls: float = 0.0
@@ -61,9 +61,11 @@ class _Pace:
         self.took_size += took_s * size
         self.size_size += size * size
 
-    def merged(self, other: _Pace, weight: float) -> _Pace:
+    def merged(self, other: _LatencyEstimate, weight: float) -> _LatencyEstimate:
         """Combine with another estimate, scaled by `weight`."""
-        return _Pace(*(mine + weight * theirs for mine, theirs in zip(self._sums(), other._sums(), strict=True)))
+        return _LatencyEstimate(
+            *(mine + weight * theirs for mine, theirs in zip(self._sums(), other._sums(), strict=True))
+        )
 
     def _sums(self) -> tuple[float, ...]:
         return self.calls, self.took, self.size, self.took_took, self.took_size, self.size_size
@@ -92,17 +94,17 @@ class _Pace:
 class _Level:
     """The recent and older samples of one concurrency level."""
 
-    recent: _Pace = field(default_factory=_Pace)
-    before: _Pace = field(default_factory=_Pace)
+    recent: _LatencyEstimate = field(default_factory=_LatencyEstimate)
+    before: _LatencyEstimate = field(default_factory=_LatencyEstimate)
     seen_s: float = 0.0
 
-    def of(self, now_s: float) -> _Pace:
+    def of(self, now_s: float) -> _LatencyEstimate:
         """Return the combined estimate, decayed by age."""
-        return _Pace().merged(self.recent, self._weight(now_s)).merged(self.before, self._weight(now_s))
+        return _LatencyEstimate().merged(self.recent, self._weight(now_s)).merged(self.before, self._weight(now_s))
 
     def settle(self, now_s: float) -> None:
         """Fold the recent samples into the older ones."""
-        self.before, self.recent = self.of(now_s), _Pace()
+        self.before, self.recent = self.of(now_s), _LatencyEstimate()
 
     def _weight(self, now_s: float) -> float:
         return float(0.5 ** (max(now_s - self.seen_s, 0.0) / HALF_LIFE_S))
@@ -188,12 +190,12 @@ def _levels() -> tuple[int, ...]:
 _CALLS_OF = _levels()
 
 
-def _power(known: dict[int, _Pace], level: int) -> float:
+def _power(known: dict[int, _LatencyEstimate], level: int) -> float:
     """Return the logarithm of a level's power."""
     return THROUGHPUT * math.log(_calls_of(level)) - (THROUGHPUT + 1) * math.log(known[level].mean)
 
 
-def _explain(known: dict[int, _Pace], before: int, after: int) -> str:
+def _explain(known: dict[int, _LatencyEstimate], before: int, after: int) -> str:
     times = known[after].mean / known[before].mean
     through = _calls_of(after) / _calls_of(before) / times
     return (

@@ -103,7 +103,7 @@ class ModelBindings:
         chooser.tries = mode == "act"
         name, now = chooser.name, time.monotonic()
         if chooser.settings.examples is not None and (mode == "off") == (name in self._quality):
-            self._examine(chooser, mode != "off")
+            self._set_quality_checks(chooser, mode != "off")
         quality = self._quality.get(name)
         facts = {}
         for model, seen in chooser.seen.items():
@@ -117,7 +117,7 @@ class ModelBindings:
         facts[spent(name)] = preferred.usd + preferred.took(now) * chooser.settings.second_usd
         return facts
 
-    def _examine(self, chooser: ModelGroup, wanted: bool) -> None:
+    def _set_quality_checks(self, chooser: ModelGroup, wanted: bool) -> None:
         """Start or stop quality checks, which cost money."""
         if wanted:
             quality = QualityMonitor(chooser, self._metrics)

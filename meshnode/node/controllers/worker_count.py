@@ -21,7 +21,7 @@ THREADS, BUSY, WAITING, PACE = "workers.threads", "workers.busy", "workers.waiti
 
 
 class WorkerCountController:
-    """The worker count controller.
+    """Sizes the worker pool from its load and the demand forecast.
 
     Facts: slots per worker (`THREADS`), running plus queued tasks (`BUSY`), queued tasks (`WAITING`), and tasks per
     second while saturated (`PACE`).
@@ -45,7 +45,7 @@ class WorkerCountController:
             self._full_since = None
         elif self._full_since is None:
             self._full_since, needed = now_s, min(needed, value)  # ignore a single saturated sample
-        usual = self._usual(now_s)
+        usual = self._forecast_peak(now_s)
         expected = math.ceil(usual / threads / FULL)
         wanted = max(needed, expected, 1)
         self._note(now_s, max(1, math.ceil(max(busy, usual) / threads / MAX_UTILIZATION)))
@@ -64,7 +64,7 @@ class WorkerCountController:
             )
         return None
 
-    def _usual(self, now_s: float) -> float:
+    def _forecast_peak(self, now_s: float) -> float:
         """Return the forecast peak within `LEAD_S`, or 0 if the forecast is not trusted."""
         if not self.demand.is_trusted:
             return 0.0

@@ -26,7 +26,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
 from meshnode.errors import InvalidInput, MeshError, Overloaded
 from meshnode.evaluation.dataset import read_all
-from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
+from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Caller, ChannelName, Mesh, Request, State
 from meshnode.optimisation.demos import weights as weighing
@@ -248,7 +248,7 @@ class Demos:
         """Delegate to a node that can run the program, with failover. Raises MeshError if all fail."""
         loop = asyncio.get_running_loop()
         eligible = [one for one in self._mesh.members() if can_run(one, task.program, {})]
-        failed: MeshError = why_none(self._mesh.members(), task.program, {})
+        failed: MeshError = no_eligible_node_error(self._mesh.members(), task.program, {})
         for member in sorted(eligible, key=lambda one: (one.busy - one.slots, one.name)):
             left_s = end - loop.time() - ROUND_TRIP_S
             if left_s <= 0:

@@ -52,7 +52,7 @@ class SharedArray:
         mapping.of = self
         return numpy.frombuffer(mapping, self._dtype).reshape(self._shape, order=self._order)
 
-    def is_like(self, array: Any) -> bool:
+    def has_same_layout(self, array: Any) -> bool:
         """Whether an array has the same shape, dtype and strides."""
         return bool(array.shape == self._shape and array.dtype == self._dtype and array.strides == self.map().strides)
 
@@ -79,7 +79,7 @@ def untouched(array: Any) -> SharedArray | None:
     while base is not None and not isinstance(base, memoryview):
         base = getattr(base, "base", None)
     mapping = None if base is None else base.obj
-    if not isinstance(mapping, _Mapping) or not mapping.of.is_like(array) or _is_written(array):
+    if not isinstance(mapping, _Mapping) or not mapping.of.has_same_layout(array) or _is_written(array):
         return None
     return mapping.of
 

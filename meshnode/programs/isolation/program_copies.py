@@ -9,7 +9,8 @@ copy-on-write.
     built.variant(change)      a modified program that shares everything `change` leaves alone
 
 A class is the program's own if it is defined in the package `package`, or outside the standard library and installed
-packages. `copied_also` registers others. Objects with `__del__` are shared, because they must be closed only once.
+packages. `register_copied_classes` registers others. Objects with `__del__` are shared, because they must be closed
+only once.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class that a class statement made
 _copied_also: set[type] = {types.SimpleNamespace}
 
 
-def copied_also(*kinds: type) -> None:
+def register_copied_classes(*kinds: type) -> None:
     """Register library classes whose instances are copied instead of shared."""
     _copied_also.update(kinds)
     _copier_for.cache_clear()

@@ -145,7 +145,7 @@ class _Differ:
             shape = self._records.shape(before)
             if shape is not Shape.OTHER and are_equal(shape, before, now):
                 return
-        if _hold_the_same(before, now):
+        if _have_identical_items(before, now):
             return
         if kind is not type(now) or not self._is_alike(before, now):
             if kind is type(now) and kind in (list, dict):
@@ -233,7 +233,7 @@ def _children(value: Any) -> dict[Step, Any]:
     return found
 
 
-def _hold_the_same(before: Any, now: Any) -> bool:
+def _have_identical_items(before: Any, now: Any) -> bool:
     """Whether two lists or dicts hold identical objects; a fast path for large ones."""
     if type(before) is type(now) is list:
         return len(before) == len(now) and all(map(is_, before, now))

@@ -55,8 +55,8 @@ async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *
     return unpack(reply.value)
 
 
-async def once_known(mesh: Mesh, node_id: str, send: Callable[[], Awaitable[T]]) -> T:
-    """Call back a node, retrying once if it joined so recently that gossip had not announced it."""
+async def retry_until_known(mesh: Mesh, node_id: str, send: Callable[[], Awaitable[T]]) -> T:
+    """Send a request back to a node, retrying once if it joined so recently that gossip had not announced it."""
     try:
         return await send()
     except Unreachable:
@@ -104,7 +104,7 @@ class ToolRouter:
         """Call a tool for a program of `run`, at the session's owner."""
         if run.caller in ("", self._mesh.me.node_id):
             return await self._call_own(name, args, timeout_s=run.timeout_s)
-        return await once_known(
+        return await retry_until_known(
             self._mesh, run.caller, lambda: call_tool(self._mesh, run.caller, name, args, timeout_s=run.timeout_s)
         )
 

@@ -100,7 +100,7 @@ class Replica:
         self.machine = machine
         self.is_aside = False  # suspends the core's clock, so that it starts no elections
         self.leader_changes = 0
-        self.understood: Callable[[], int] = lambda: formats.FIRST  # newest format all replicas support
+        self.supported_format: Callable[[], int] = lambda: formats.FIRST  # newest format all replicas support
         self._led_by: str | None = None
         self._lost_logs: dict[str, float] = {}  # node id -> Unix time of detection
         self._store = store
@@ -158,12 +158,12 @@ class Replica:
             "proposals_waiting": len(self._batches),
             "leader_changes": self.leader_changes,
             "lost_logs": dict(self._lost_logs),
-            "has_forgotten": self._has_forgotten,
+            "has_forgotten": self._has_lost_log,
             **self._store.statistics(),
         }
 
     @property
-    def _has_forgotten(self) -> bool:
+    def _has_lost_log(self) -> bool:
         """Whether this voter has lost its log and cannot vote until it is readmitted."""
         me, life = self.core.state.id, self.core.state.life
         return self.core.configuration.epoch_of.get(me, life) != life
@@ -296,14 +296,14 @@ class Replica:
 
     def advance(self) -> None:
         """On the leader, advance the log clock while sessions are active or a format upgrade is due."""
-        if self.leads and (len(self.machine.sessions) or self.understood() > self.machine.format):
+        if self.leads and (len(self.machine.sessions) or self.supported_format() > self.machine.format):
             self._waiting.append(ProposalBatch(self._leader_entries(), None))
             self._propose_waiting()
 
     # Effects.
 
     def _append_untracked(self, act: Callable[[], Iterable[Effect]]) -> None:
-        """Have the core append one entry that nobody waits for."""
+        """Append one entry without tracking its outcome."""
         try:
             effects = act()
         except Refused as error:
@@ -347,8 +347,12 @@ class Replica:
         self._advanced_at = _clock()
         base_ms, began = self._term_began
         advance = encode_advance(base_ms + int((self._advanced_at - began) * 1000))
-        understood = self.understood()
-        return (advance, formats.encode_rise(understood)) if understood > self.machine.format else (advance,)
+        supported_format = self.supported_format()
+        return (
+            (advance, formats.encode_raise_format(supported_format))
+            if supported_format > self.machine.format
+            else (advance,)
+        )
 
     def _perform(self, effect: Effect | SendResponse) -> None:
         match effect:

@@ -107,7 +107,7 @@ class HintWriter:
         return (state.applied_index, term) if term else None
 
 
-async def sync_when_led(
+async def sync_when_leader_known(
     sync: Callable[[float], Awaitable[None]], leader: Callable[[], str | None], leader_changed: asyncio.Event
 ) -> None:
     """Call `sync(timeout_s)` until it succeeds. Sends nothing while no leader is known."""

@@ -57,7 +57,7 @@ from meshnode.state.replication.replica import Replica
 from meshnode.state.replication.replica_directory import ReplicaDirectory
 from meshnode.state.replication.replica_status import ReplacementDetector
 from meshnode.state.replication.responder import SubmitResponder
-from meshnode.state.replication.restart import HintWriter, replay_committed, sync_when_led
+from meshnode.state.replication.restart import HintWriter, replay_committed, sync_when_leader_known
 from meshnode.state.replication.store import MemoryStore, Store, open_disk_store
 from meshnode.state.replication.voter_manager import RECONCILE_INTERVAL_S, VoterManager
 from meshnode.state.replication.write_submission import WriteSubmitter
@@ -199,7 +199,7 @@ class Replication:
             self._supervisor.start("following", self._follower.run)
             self.freshness.start_grace_period()
             self._supervisor.start(
-                "sync", partial(sync_when_led, self.synced, self._current_leader, self._leader_changed)
+                "sync", partial(sync_when_leader_known, self.synced, self._current_leader, self._leader_changed)
             )
 
     async def retire(self) -> None:
@@ -347,7 +347,7 @@ class Replication:
         if answer is not None:
             self._read_requests.on_response(source, answer)
 
-    def receive_reached(self, source: str, raw: bytes) -> None:
+    def receive_follower_position(self, source: str, raw: bytes) -> None:
         """Handle a feed follower's progress report."""
         self._feed.reached(source, raw)
 

@@ -38,7 +38,7 @@ class VoterManager:
         self._dead_since: dict[str, float] = {}
         self._agreed = formats.FIRST  # newest format that all replicas supported under this leader
         self._wakeup = asyncio.Event()  # a member or the leader changed
-        replica.understood = self.understood
+        replica.supported_format = self.supported_format
 
     def changed(self) -> None:
         """Handle a possible leader change."""
@@ -77,7 +77,7 @@ class VoterManager:
             or now.outgoing
             or self._leaving
             or len(replica.machine.sessions)
-            or self.understood() > replica.machine.format
+            or self.supported_format() > replica.machine.format
         )
 
     async def remove_node(self, node: str) -> bool:
@@ -126,7 +126,7 @@ class VoterManager:
         except TimeoutError:
             raise NoLeader("the change timed out; check `meshnode status` and retry") from None
 
-    def understood(self) -> int:
+    def supported_format(self) -> int:
         """Return the newest format that all replicas, dead or alive, support. The leader will commit it next."""
         if self._replica.machine.format < formats.NEWEST:
             by_node = {member.node_id: member.format for member in self._mesh.members()}

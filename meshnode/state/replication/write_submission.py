@@ -253,7 +253,7 @@ class WriteSubmitter(Generic[C, T]):
 
     @property
     def _batch_size(self) -> int:
-        """The batch size: a share of all writers, including those just answered, who will probably write again."""
+        """Return a fraction of the writer count, including writers just answered, which will probably write again."""
         return min(BATCH, max(MIN_BATCH, -(-max(len(self._open.items), self._recent_pending) // PARTS)))
 
     def _take(self, client: WriteSession) -> list[PendingEntry]:

@@ -116,7 +116,7 @@ class Frame(NamedTuple):
 
 
 class Damage(Exception):
-    """Bytes that were once durable can't be read."""
+    """Data that was durably written is now corrupt."""
 
 
 class Torn(Exception):

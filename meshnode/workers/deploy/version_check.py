@@ -24,7 +24,9 @@ from meshnode.workers.code_version import is_user_code, loaded_version, source_o
 log = structlog.get_logger("meshnode")
 
 LOADS_WITHIN_S = 120.0
-_TELL = "import sys; from meshnode.workers.deploy.version_check import tell; tell(sys.argv[1])"
+_CHECK_SCRIPT = (
+    "import sys; from meshnode.workers.deploy.version_check import print_versions as main; main(sys.argv[1])"
+)
 
 
 def warn_of_version_mismatch(app: App, program: str, theirs: Mapping[str, Sequence[str]]) -> None:
@@ -35,7 +37,7 @@ def warn_of_version_mismatch(app: App, program: str, theirs: Mapping[str, Sequen
 
     def confirm() -> None:
         path = os.pathsep.join(filter(None, sys.path))
-        command = [sys.executable, "-c", _TELL, location]
+        command = [sys.executable, "-c", _CHECK_SCRIPT, location]
         try:
             done = subprocess.run(
                 command, capture_output=True, text=True, timeout=LOADS_WITHIN_S, env={**os.environ, "PYTHONPATH": path}
@@ -53,7 +55,7 @@ def warn_of_version_mismatch(app: App, program: str, theirs: Mapping[str, Sequen
     threading.Thread(target=confirm, name="meshnode version", daemon=False).start()
 
 
-def tell(location: str) -> None:
+def print_versions(location: str) -> None:
     """Load the app and print its possible versions. Runs in a subprocess."""
     load_app(location)
     sys.stdout.write(f"\nversions {' '.join(_versions(dict(sys.modules), location))}\n")

@@ -84,7 +84,7 @@ class RoleProcesses:
             return
         self._groups[group.name] = group
         if group.name in self._supervisors:
-            await self._shut(group.name)
+            await self._stop_roles(group.name)
         fitting = _fitting(group, me)
         supervisor = self._supervisors[group.name] = RoleSupervisor(fitting)
         for path, role in leaves(fitting):
@@ -100,9 +100,9 @@ class RoleProcesses:
         """Stop an ecosystem that the app no longer declares."""
         del self._groups[name]
         if name in self._supervisors:
-            await self._shut(name)
+            await self._stop_roles(name)
 
-    async def _shut(self, name: str) -> None:
+    async def _stop_roles(self, name: str) -> None:
         """Stop an ecosystem's roles; their tasks are retried elsewhere."""
         supervisor = self._supervisors.pop(name)
         if timer := self._timers.pop(supervisor, None):
@@ -118,7 +118,7 @@ class RoleProcesses:
     async def close(self) -> None:
         """Stop all roles."""
         self._closed = True
-        await asyncio.gather(*(self._shut(name) for name in list(self._supervisors)))
+        await asyncio.gather(*(self._stop_roles(name) for name in list(self._supervisors)))
 
     async def drain(self, timeout_s: float) -> None:
         """Reject new tasks and wait for running ones."""

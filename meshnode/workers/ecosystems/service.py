@@ -23,7 +23,7 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Caller, Member, Mesh, State
 from meshnode.programs.roles import Group, Role
-from meshnode.programs.tasks.tool_calls import call_tool, once_known
+from meshnode.programs.tasks.tool_calls import call_tool, retry_until_known
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.calls import EcosystemCalls
@@ -294,13 +294,13 @@ class Ecosystems:
         """Route a local role's tool call to the caller, or its role call to the call's owner."""
         if name != CALL_ROLE:
             owner = task.caller or self._mesh.me.node_id
-            return await once_known(
+            return await retry_until_known(
                 self._mesh, owner, lambda: call_tool(self._mesh, owner, name, args, timeout_s=task.timeout_s)
             )
         call_owner, _, part = task.session.partition("/")
         message = CallRole(part, args["role"], args["inputs"], args["nth"])
         with self._spans.span(f"ask {args['role']}", _context(task)) if self._spans is not None else nullcontext():
-            reply: RoleReply = await once_known(
+            reply: RoleReply = await retry_until_known(
                 self._mesh, call_owner, lambda: self._mesh.request(call_owner, message, timeout_s=task.timeout_s)
             )
         return unpack(reply.outputs) if reply.outputs else {}, reply.skipped

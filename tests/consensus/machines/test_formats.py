@@ -32,7 +32,7 @@ class Log:
         return decode_result(outcome.result)
 
     def rise(self, to: int) -> None:
-        self.machine.apply(self.machine.index + 1, formats.encode_rise(to))
+        self.machine.apply(self.machine.index + 1, formats.encode_raise_format(to))
 
 
 def test_new_command_is_rejected_until_its_format_is_active() -> None:

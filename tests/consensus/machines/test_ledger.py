@@ -97,7 +97,7 @@ def test_limits_need_their_format_and_survive_snapshots() -> None:
     early, _ = machine.apply(2, clients.encode(clients.Run(1, 1, 0, limit)))
     assert isinstance(early, clients.Applied)
     assert isinstance(decode_result(early.result), Refusal)
-    machine.apply(3, formats.encode_rise(formats.SINCE[Take]))
+    machine.apply(3, formats.encode_raise_format(formats.SINCE[Take]))
     machine.apply(4, clients.encode(clients.Run(1, 2, 1, limit)))
     machine.apply(5, encode_advance(1000))
     take = encode_command(Take("a", 1, 1, (Want("gpt", "requests", 1, 20),)))

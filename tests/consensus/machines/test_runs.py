@@ -60,7 +60,7 @@ def test_only_ended_runs_lose_their_record(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_snapshots_carry_records_from_format_4() -> None:
     machine, restored = Machine(), Machine()
-    machine.apply(1, formats.encode_rise(4))
+    machine.apply(1, formats.encode_raise_format(4))
     claimed(machine.runs)
     restored.restore(machine.snapshot())
     assert list(restored.runs) == list(machine.runs)

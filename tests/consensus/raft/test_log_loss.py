@@ -6,7 +6,7 @@ from typing import Any
 
 from consensus.raft import Configuration, HardState, Snapshot, Stored
 from consensus.raft.effects import LostLog, Role
-from consensus.raft.messages import AppendReject, AppendReply, Forgotten, Vote, VoteReply
+from consensus.raft.messages import AppendReject, AppendReply, LogLossNotice, Vote, VoteReply
 from tests.consensus.raft.cluster import Cluster, Node, T
 
 
@@ -91,7 +91,7 @@ def test_leader_detects_lost_acknowledged_entries() -> None:
     c = cluster["c"]
     shorter(c, 2)
     cluster.tick(8)
-    assert any("Forgotten" in line for line in cluster.log)
+    assert any("LogLossNotice" in line for line in cluster.log)
     assert c.core.state.life
     assert lost_logs(cluster["a"]) == ["c"]
     assert cluster["a"].core.configuration.epoch_of["c"] == c.core.state.life
@@ -108,7 +108,7 @@ def test_late_rejection_is_not_mistaken_for_log_loss() -> None:
 
     assert refuse(peer.matched_round) == []
     a.core.state.leadership.round = peer.matched_round + 1  # type: ignore[union-attr]
-    assert refuse(peer.matched_round + 1) == [Forgotten(a.core.term, 0)]
+    assert refuse(peer.matched_round + 1) == [LogLossNotice(a.core.term, 0)]
 
 
 def test_reply_from_the_previous_epoch_does_not_count() -> None:

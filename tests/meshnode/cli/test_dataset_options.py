@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.cli.dataset_options import look_at
+from meshnode.cli.dataset_options import precheck_files
 from meshnode.cli.file_options import FILE, read_object
 from meshnode.cli.output_files import check_outputs, write_result
 from meshnode.cli.temporary_node import temporary_node_config
@@ -34,20 +34,20 @@ def qa():
 def test_examples_are_counted_and_a_metric_mismatch_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "a.csv").write_text("prompt;gold\na;A\nb;B\n")
     (tmp_path / "b.jsonl").write_text('{"prompt": "c", "gold": "C"}\n')
-    found = look_at([str(tmp_path / "*.*")], ["question=prompt", "answer=gold"], "exact")
+    found = precheck_files([str(tmp_path / "*.*")], ["question=prompt", "answer=gold"], "exact")
     assert (found.total, found.warning) == (3, None)
     assert [example["answer"] for example in found.examples] == ["A", "B", "C"]
-    unfit = look_at([str(tmp_path / "a.csv")], [], "exact")
+    unfit = precheck_files([str(tmp_path / "a.csv")], [], "exact")
     with unfit.in_use():
         assert capsys.readouterr().err == "", "without a terminal the warning comes last"
     assert "is it 'gold'? --map answer=gold (unless the app has a metric 'exact' of its own)" in capsys.readouterr().err
-    assert look_at([str(tmp_path / "a.csv")], [], "the app's own").warning is None
+    assert precheck_files([str(tmp_path / "a.csv")], [], "the app's own").warning is None
 
 
 @pytest.mark.filterwarnings("default::meshnode.evaluation.datasets.DataWarning")
 def test_a_guessed_code_page_warns_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "excel.csv").write_bytes("question;answer\nGrößte Stadt?;Köln\n".encode("cp1252"))
-    found = look_at([str(tmp_path / "excel.csv")], [], "exact")
+    found = precheck_files([str(tmp_path / "excel.csv")], [], "exact")
     assert list(found.examples) == [{"question": "Größte Stadt?", "answer": "Köln"}]
     assert capsys.readouterr().err.count("is not UTF-8; it was read as Windows-1252") == 1
 

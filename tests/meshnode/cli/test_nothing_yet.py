@@ -34,7 +34,9 @@ def test_a_command_that_waits_says_so_in_a_terminal(monkeypatch, is_terminal, to
 def test_reading_examples_from_a_terminal_prompts():
     keyboard, terminal = os.openpty()
     os.write(keyboard, b'{"question": "a", "answer": "A"}\n\x04')
-    typing = "from meshnode.cli.dataset_options import look_at; print([*look_at(['-'], [], 'exact').examples])"
+    typing = (
+        "from meshnode.cli.dataset_options import precheck_files; print([*precheck_files(['-'], [], 'exact').examples])"
+    )
     done = subprocess.run([sys.executable, "-c", typing], stdin=terminal, capture_output=True, text=True, check=True)
     os.close(keyboard)
     os.close(terminal)

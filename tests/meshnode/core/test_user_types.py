@@ -81,7 +81,7 @@ def test_of_two_types_with_one_name_the_right_one_is_made(monkeypatch: pytest.Mo
     monkeypatch.setitem(sys.modules, "elsewhere.other", other)
     monkeypatch.setattr(user_types, "_places", {"elsewhere.other": None})
     assert type(unpack(pack(Color.RED))) is StandIn
-    user_types.look_in(__name__)
+    user_types.allow_types_from(__name__)
     assert [unpack(pack(kind.RED)) for kind in (Color, other.Color)] == [Color.RED, other.Color.RED]
     moved = pack(other.Color.RED).replace(b"elsewhere.other", b"somewhere.other")
     assert unpack(moved) is other.Color.RED, "a file has several names"

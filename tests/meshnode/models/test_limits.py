@@ -19,7 +19,7 @@ from meshnode.models.limits.accounts import fields_of, read_budget, read_rules, 
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
-from meshnode.models.limits.spend_records import GetSpend, Spending, SpendTotal
+from meshnode.models.limits.spend_records import GetSpend, SpendRecords, SpendTotal
 from meshnode.models.request_types import Call, Origin, Usage
 from meshnode.node import Node
 from meshnode.programs.app import load_app
@@ -364,7 +364,7 @@ async def test_spending_survives_restarts(tmp_path: Path) -> None:
 
 async def test_interrupted_requests_are_reported_as_spent(tmp_path: Path) -> None:
     for cut_off in (0, 70, 70):
-        spending = Spending(tmp_path)  # nothing closes it: its process is killed
+        spending = SpendRecords(tmp_path)  # nothing closes it: its process is killed
         remains = SpendCheckpoint(spending.database, spending.write)
         if (before := remains.before()) is None:
             spending.record("gpt", Origin(), Usage(9), 500)  # before there was a budget

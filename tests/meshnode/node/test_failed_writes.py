@@ -9,7 +9,7 @@ import pytest
 from meshnode.cli.doctor import _check_component
 from meshnode.core.host import failed_writes
 from meshnode.evaluation.store import buffered_writer
-from meshnode.models.limits.spend_records import Spending
+from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.request_types import Origin, Usage
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from meshnode.runs import load, newest
@@ -94,7 +94,7 @@ async def test_spend_decisions_and_peers_survive_a_full_disk(disk, nodes, monkey
     assert not check.ok
     assert "free disk space" in check.advice
     await recover(node, filler)
-    with contextlib.closing(Spending(disk)) as stored:
+    with contextlib.closing(SpendRecords(disk)) as stored:
         assert [one.money for one in stored.sums("model", 0)] == [20]
     assert list(DecisionLog(disk)) == [decision]
 

@@ -11,7 +11,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
-from meshnode.models.limits.spend_records import Spending
+from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.optimisation.demos.select import GetRecentRounds
 from meshnode.server.app import build
@@ -68,7 +68,7 @@ class Alone:
 class NoModels:
     """An empty model service."""
 
-    spending = Spending(None)
+    spending = SpendRecords(None)
     limits = SimpleNamespace(period=lambda account, per: 0)
 
     def offers(self) -> list[Any]:

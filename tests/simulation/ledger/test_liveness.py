@@ -10,7 +10,7 @@ import pytest
 from consensus.machines.ledger import WINDOW_MS, Ledger, Limit, Rules
 from meshnode.models.limits import leases
 from meshnode.models.limits.leases import Charge
-from meshnode.models.limits.turns import Turns
+from meshnode.models.limits.turns import TicketQueue
 from tests.simulation.ledger.world import World
 
 SEEDS = int(os.environ.get("SEEDS", "8"))
@@ -48,7 +48,7 @@ def test_request_is_admitted_within_two_windows_or_rejected_immediately(part: in
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "mutant"), [(Turns, "must_yield", lambda *_: False), (Ledger, "can_grant", lambda *_: True)]
+    ("owner", "name", "mutant"), [(TicketQueue, "must_yield", lambda *_: False), (Ledger, "can_grant", lambda *_: True)]
 )
 def test_simulation_detects_starvation(
     owner: object, name: str, mutant: object, monkeypatch: pytest.MonkeyPatch

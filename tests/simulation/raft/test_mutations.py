@@ -167,7 +167,7 @@ def _in_no_life(stored: Stored) -> Stored:
 
 
 def give_no_vote_back_to_who_lost_its_log(patch: Patch) -> None:
-    patch.setattr(membership, "welcome", lambda _: None)
+    patch.setattr(membership, "readmit_voters", lambda _: None)
 
 
 def take_the_term_from_the_log_alone(patch: Patch) -> None:

@@ -134,7 +134,7 @@ class Node:
         state = self.state
         take = {
             RAFT: state.receive,
-            REACHED: state.receive_reached,
+            REACHED: state.receive_follower_position,
             SUBMIT: state.receive_submit,
             SUBMITTED: state.receive_answer,
         }

@@ -164,7 +164,7 @@ def test_node_is_probed_after_backoff_and_a_failed_probe_doubles_it() -> None:
 def test_host_specific_failure_is_retried_elsewhere_with_backoff() -> None:
     plan = plan_of(("a", 4), ("b", 4))
     first = sends(plan.add(0))[0]
-    (second,) = sends(plan.troubled(first.call))
+    (second,) = sends(plan.failed_on_host(first.call))
     assert second.node != first.node
     assert {send.node for index in range(1, 4) for send in sends(plan.add(index))} == {second.node}
     assert Count(second.call, 0, second.node) in plan.answered(second.call, 0.1)
@@ -173,14 +173,14 @@ def test_host_specific_failure_is_retried_elsewhere_with_backoff() -> None:
 def test_failure_on_all_nodes_is_final_and_no_longer_retried() -> None:
     plan = plan_of(("a", 1), ("b", 1))
     first, second = sends(plan.add(0) + plan.add(1))
-    assert plan.troubled(first.call) == []
-    counted = plan.troubled(second.call)
+    assert plan.failed_on_host(first.call) == []
+    counted = plan.failed_on_host(second.call)
     assert {effect.index for effect in counted if isinstance(effect, Count)} == {0, 1}, "neither ran a second time"
     for index in range(2, 9):
         for _ in range(6):
             plan.tick()
         (send,) = sends(plan.add(index))
-        assert plan.troubled(send.call) == [Count(send.call, index, send.node)]
+        assert plan.failed_on_host(send.call) == [Count(send.call, index, send.node)]
     assert plan.retries == 0
 
 
@@ -190,35 +190,37 @@ def test_failure_on_a_proven_node_is_attributed_to_the_example() -> None:
         (send,) = sends(plan.add(index))
         plan.answered(send.call, 0.1)
     first = sends(plan.add(2))[0]
-    (second,) = sends(plan.troubled(first.call))
-    assert plan.troubled(second.call) == [Count(second.call, 2, second.node)]
+    (second,) = sends(plan.failed_on_host(first.call))
+    assert plan.failed_on_host(second.call) == [Count(second.call, 2, second.node)]
     assert len(sends(plan.add(3) + plan.add(4))) == 2, "neither node rests for it"
 
 
 def test_nodes_sharing_an_endpoint_are_not_tried_in_turn() -> None:
     plan = plan_of(("a", 1), ("b", 1), ("c", 1))
     first, second = sends(plan.add(0) + plan.add(1))
-    (third,) = sends(plan.troubled(first.call, place="one key"))
+    (third,) = sends(plan.failed_on_host(first.call, place="one key"))
     assert {first.node, second.node, third.node} == {"a", "b", "c"}
-    assert sends(plan.troubled(second.call, place="one key")) == [], "only the third may ask elsewhere"
-    assert len(plan.troubled(third.call, place="one key")) == 2
+    assert sends(plan.failed_on_host(second.call, place="one key")) == [], "only the third may ask elsewhere"
+    assert len(plan.failed_on_host(third.call, place="one key")) == 2
     (send,) = sends(plan.add(2))
-    assert plan.troubled(send.call, place="one key") == [Count(send.call, 2, send.node)]
+    assert plan.failed_on_host(send.call, place="one key") == [Count(send.call, 2, send.node)]
 
 
 def test_example_of_a_busy_model_is_run_again_after_a_pause_only_while_others_succeed() -> None:
     plan = plan_of(("a", 2), max_attempts=3, hedge_factor=0.0)
     (send,) = sends(plan.add(0))
-    assert plan.troubled(send.call, pause_ticks=5) == [Count(send.call, 0, "a")], "nothing says that a pause would help"
+    assert plan.failed_on_host(send.call, pause_ticks=5) == [Count(send.call, 0, "a")], (
+        "nothing says that a pause would help"
+    )
     (send,) = sends(plan.add(1))
     plan.answered(send.call, 0.1)
     (send,) = sends(plan.add(2))
     for pause in (5, 10):
-        assert plan.troubled(send.call, pause_ticks=5) == []
+        assert plan.failed_on_host(send.call, pause_ticks=5) == []
         for _ in range(pause - 1):
             assert sends(plan.tick()) == []
         (send,) = sends(plan.tick())
-    assert plan.troubled(send.call, pause_ticks=5) == [Count(send.call, 2, "a")]
+    assert plan.failed_on_host(send.call, pause_ticks=5) == [Count(send.call, 2, "a")]
 
 
 def test_example_waits_for_the_one_node_that_can_do_it() -> None:
@@ -228,7 +230,7 @@ def test_example_waits_for_the_one_node_that_can_do_it() -> None:
     plan.see("bad", 1)
     plan.lose("good", DOWN)
     (send,) = sends(plan.add(1))
-    assert plan.troubled(send.call) == [], "that it can be done is known"
+    assert plan.failed_on_host(send.call) == [], "that it can be done is known"
     (send,) = sends(plan.see("good", 1))
     assert Count(send.call, 1, "good") in plan.answered(send.call, 0.1)
 

@@ -8,13 +8,13 @@ import sys
 import dspy
 import pytest
 
-from meshnode.integrations.dspy_provider import offer_here
+from meshnode.integrations.dspy_provider import register_in_worker
 from meshnode.models.gateway_address import BASE_VARIABLE
 
 
 def test_missing_gateway_error_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(BASE_VARIABLE, raising=False)
-    offer_here()
+    register_in_worker()
     with pytest.raises(Exception, match="leave out --app, so that a running node evaluates the program"):
         dspy.LM("mesh/small", cache=False, num_retries=0)("hi")
 
