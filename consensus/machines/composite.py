@@ -6,7 +6,7 @@ Entry types:
                             or another module of this package, and is applied once, even if retried
     Runs                    a batch of Sets, encoded as `variables.Sets`
     Advance(log_ms)         the leader's time; idempotent, so it needs no session
-    Rise(format)            enables the commands of a newer format (formats.py); also idempotent
+    RaiseFormat(format)     enables the commands of a newer format (formats.py); also idempotent
 
 Each command gets a version: its entry's index, or the previous version plus one if that is larger (as after Runs). Each
 variable removed with a session gets its own version, because watchers deduplicate by version. Versions increase with

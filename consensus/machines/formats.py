@@ -5,7 +5,7 @@ are therefore disabled until all replicas support them:
 
     index   entry             format
     40      Run(Take(…))      2         rejected by every replica, old or new: rule "format"
-    41      Rise(3)           3         proposed by the leader once all voters and learners report support for 3
+    41      RaiseFormat(3)    3         proposed by the leader once all voters and learners report support for 3
     42      Run(Take(…))      3         applied by every replica
 
 The format never decreases. A node that does not support it gets no vote and no log. It can still follow the committed

@@ -23,7 +23,7 @@ from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.journal import user_at_host
 from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_options, check_program_and_metric
-from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_has
+from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
 from meshnode.evaluation.state_loading import state_as_json, state_as_object
 from meshnode.evaluation.store.copies import Delta, fence_of
 from meshnode.evaluation.store.runs import LAST, Checkpoint, Run, new_run
@@ -116,17 +116,17 @@ class Submitter:
         if not self._placement.candidates():
             raise Unreachable("a detached run needs a node that outlives this process; run `meshnode start`")
         members, tags = self._mesh.members(), options.get("tags") or {}
-        offered = sorted({name for one in members for name in one.programs if still_has(one, name, {})})
+        offered = sorted({name for one in members for name in one.programs if still_offers(one, name, {})})
         if program not in offered:
             hint = did_you_mean(program, offered, end=" ")
             raise UnknownMethod(f"no node has the program {program!r}; {hint}they have: {', '.join(offered) or 'none'}")
-        if not any(still_has(one, program, tags) for one in members):
+        if not any(still_offers(one, program, tags) for one in members):
             raise no_eligible_node_error(members, program, tags)
         settings = Settings(
             metric=options["metric"],
             state=to_json(options["base"]) if options.get("base") else options.get("state"),
             tags=tags,
-            distributed="auto" if still_has(self._mesh.me, program, tags) else True,
+            distributed="auto" if still_offers(self._mesh.me, program, tags) else True,
         )
         with suppress(TimeoutError):
             async with asyncio.timeout(BUILD_S):

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.state.replication.change_feed import KEPT
+from meshnode.state.replication.change_feed import RETAINED_ENTRIES
 from tests import stuck
 from tests.e2e.conftest import Cluster
 
@@ -139,7 +139,7 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
     async with client(mesh) as node:
         await node.variables.register("round", int, 0)
         # Fill the bounded buffer of recent writes before measuring.
-        for number in range(KEPT):
+        for number in range(RETAINED_ENTRIES):
             await node.variables.set("round", -number, metadata={"by": "use"})
         seen = 0
 
