@@ -130,7 +130,17 @@ __all__ = [
 ]
 
 
+def _unsupported_platform() -> str | None:
+    """Return why meshnode cannot run on this system, or None if it can."""
+    platform: str = sys.platform
+    if platform != "win32":
+        return None
+    return "meshnode does not run on Windows; install it in WSL: https://learn.microsoft.com/windows/wsl/install"
+
+
 def __getattr__(name: str) -> Any:
+    if name in __all__ and (problem := _unsupported_platform()) is not None:
+        raise ImportError(problem)
     if name in _MODULES or name in MOVED:
         return import_module(f"{__name__}.{name}")
     module = _DEFINED_IN.get(name) or ("meshnode.errors" if name in __all__ else None)

@@ -39,7 +39,8 @@ DEFERRED = {
     "meshnode.evaluation.datasets.workbook": ("openpyxl",),
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
-    "meshnode.core.host.host_traits": ("psutil",),
+    "meshnode.core.host.system_info": ("psutil",),
+    "meshnode.workers.process_tree": ("psutil",),
     "meshnode.detached.local_store": ("meshnode.evaluation.store",),
     "meshnode.models.limits.price_list": ("genai_prices",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
@@ -83,7 +84,14 @@ INSIDE = ("meshnode.node", "meshnode.core.runtime", "meshnode.cluster.membership
 DURABLE = "meshnode.state.wal"
 WAL_TOOLS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery"}
 # Modules that the WAL package may import.
-BELOW_DURABLE = {DURABLE, "channels.rng", "channels.thread_priority", "meshnode.errors", "meshnode.core.node_identity"}
+BELOW_DURABLE = {
+    DURABLE,
+    "channels.rng",
+    "channels.thread_priority",
+    "meshnode.errors",
+    "meshnode.core.node_identity",
+    "meshnode.core.host.atomic_files",
+}
 
 
 def modules(*places: str) -> list[Path]:

@@ -12,12 +12,17 @@ import os
 import sys
 from typing import TYPE_CHECKING, NoReturn
 
+from meshnode import _unsupported_platform
+
 if TYPE_CHECKING:
     import click
 
 
 def main() -> None:
     """Run the command line with this process' arguments, and exit."""
+    if (problem := _unsupported_platform()) is not None:  # first: the modules below need POSIX
+        sys.exit(f"error: {problem}")
+
     from meshnode.core.host.safe_stdout import open_standard_streams
     from meshnode.errors import ConfigError, MeshError
 

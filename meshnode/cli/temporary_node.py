@@ -16,6 +16,7 @@ from meshnode.cli.node_options import load
 from meshnode.cli.output import print_status
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.node_registry import running
+from meshnode.core.host.system_info import working_directory
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -124,7 +125,4 @@ def resolve_node_path(file: str | None, node: LocalNode) -> str | None:
     """Resolve a path against a local node's working directory."""
     if file is None or os.path.isabs(file):
         return file
-    try:
-        return os.path.join(os.readlink(f"/proc/{node.pid}/cwd"), file)
-    except OSError:
-        return file
+    return os.path.join(working_directory(node.pid) or "", file)

@@ -207,7 +207,7 @@ class ProcessWorker:
                 os.killpg(self.pid, signal.SIGKILL)
 
     def read_stats(self) -> WorkerProcessStats | None:
-        """Read the worker's statistics from /proc."""
+        """Read the worker's statistics from the kernel."""
         return read_process_stats(self.pid)
 
     def reap(self) -> None:
@@ -223,7 +223,8 @@ class ProcessWorker:
         self._host.gone(self)
 
     def _wait(self) -> None:
-        os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
+        # This reaps the worker early. Its pid is still not reused while anything is left in its process group.
+        self._process.wait()
         with contextlib.suppress(RuntimeError):  # the loop is closed: so is the pool
             self._loop.call_soon_threadsafe(self.reap)
 

@@ -8,8 +8,12 @@ import sys
 from functools import cache
 from typing import Any, NamedTuple
 
+from meshnode.core.host.system_info import from_psutil
+
 _PR_SET_NAME = 15  # prctl(2); 15 bytes at most
 _JOB = b"job "
+# macOS reports a blocked process as running, so only its CPU time shows whether it makes progress.
+_STATES = {"stopped": "T", "tracing-stop": "t", "disk-sleep": "D", "zombie": "Z"}
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE") if hasattr(os, "sysconf") else 4096
 
 
@@ -22,12 +26,19 @@ class WorkerProcessStats(NamedTuple):
 
 
 def read_process_stats(pid: int) -> WorkerProcessStats | None:
-    """Parse /proc/PID/stat (proc_pid_stat(5)), or return None if it does not exist."""
-    return _read(f"/proc/{pid}/stat")[1]
+    """Return a process's statistics (proc_pid_stat(5), or psutil without /proc); None if it does not exist."""
+    return _read(f"/proc/{pid}/stat")[1] or from_psutil(lambda psutil: _stats_of(psutil.Process(pid)))
+
+
+def _stats_of(process: Any) -> WorkerProcessStats:
+    with process.oneshot():
+        times = process.cpu_times()
+        state = _STATES.get(process.status(), "S")
+        return WorkerProcessStats(state, round((times.user + times.system) * 100), process.memory_info().rss)
 
 
 def read_jobs(pid: int) -> dict[int, int]:
-    """Return CPU ticks by job number, for the threads named by `name_thread`."""
+    """Return CPU ticks by job number, for the threads named by `name_thread`. Empty without /proc."""
     ticks = {}
     try:
         threads = os.listdir(f"/proc/{pid}/task")
@@ -43,7 +54,8 @@ def read_jobs(pid: int) -> dict[int, int]:
 def free_bytes() -> int | None:
     """Return the memory available to both the machine and this cgroup (v2), or None if unknown."""
     machine = _read_counters("/proc/meminfo").get("MemAvailable:")
-    free = [] if machine is None else [machine << 10]
+    available = from_psutil(lambda psutil: psutil.virtual_memory().available) if machine is None else machine << 10
+    free = [] if available is None else [available]
     try:
         with open("/proc/self/cgroup") as file:
             group = next((line[3:].strip() for line in file if line.startswith("0::")), "/")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import re
 import stat
@@ -63,7 +64,7 @@ class AtomicFile:
         """Write out buffered content, so that a full disk is noticed before any target changes."""
         self.file.flush()
         if self._durable and self._temporary is not None:
-            os.fsync(self.file.fileno())
+            sync_file(self.file.fileno())
 
     def commit(self) -> None:
         """Put the new content in place."""
@@ -108,11 +109,24 @@ def descriptor_of(path: Path) -> int | None:
     return None
 
 
+def sync_file(descriptor: int) -> None:
+    """Make an open file durable. On macOS, fsync leaves the data in the drive's cache, so this uses F_FULLFSYNC."""
+    if (command := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(descriptor, command)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY):  # as on network file systems
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
 def sync_folder(folder: Path) -> None:
     """Make the names in a directory durable, where its file system can. Raises OSError."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise

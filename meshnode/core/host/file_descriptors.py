@@ -26,9 +26,11 @@ def raise_limit() -> None:
     """Raise the soft limit as far as is allowed and useful; never lowers it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = TARGET_LIMIT if hard == resource.RLIM_INFINITY else min(hard, TARGET_LIMIT)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(OSError, ValueError):  # the hard limit was just lowered; the next check retries
+    while soft != resource.RLIM_INFINITY and soft < wanted:
+        with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+        wanted //= 2  # macOS reports no hard limit, but enforces kern.maxfilesperproc
 
 
 def describe() -> dict[str, Any]:
@@ -58,7 +60,10 @@ async def watch() -> None:
 
 
 def _open(limit: int) -> int | None:
-    try:
-        return len(os.listdir("/proc/self/fd")) - 1  # exclude the descriptor that listdir opens
-    except OSError as error:
-        return limit if error.errno == errno.EMFILE else None
+    for listing in ("/proc/self/fd", "/dev/fd"):
+        try:
+            return len(os.listdir(listing)) - 1  # exclude the descriptor that listdir opens
+        except OSError as error:
+            if error.errno == errno.EMFILE:
+                return limit
+    return None

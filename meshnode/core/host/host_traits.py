@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from meshnode.core.host.system_info import from_psutil
+
 POWER_SUPPLIES = Path("/sys/class/power_supply")
 #: Variables that a scheduler sets in the environment of a job.
 BATCH_VARIABLES = (
@@ -37,12 +39,7 @@ def has_battery() -> bool:
             and _attribute(supply, "present") != "0"
             for supply in POWER_SUPPLIES.iterdir()
         )
-    import psutil
-
-    try:
-        return psutil.sensors_battery() is not None
-    except (AttributeError, OSError, NotImplementedError):  # not available on this platform
-        return False
+    return from_psutil(lambda psutil: psutil.sensors_battery()) is not None
 
 
 def _attribute(supply: Path, name: str) -> str:

@@ -183,8 +183,21 @@ def is_running(pid: object, started: object) -> bool:
 
 
 def _process_start_by_ps(pid: int) -> str | None:
-    answer = subprocess.run(["/bin/ps", "-o", "lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
-    return answer.stdout.strip() or None
+    """Return the start time where there is no /proc. psutil's is not stable: it shifts when the clock is stepped."""
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, OverflowError):
+        return None
+    except PermissionError:
+        pass
+    command = ["/bin/ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)]
+    try:
+        # Fix the locale and time zone, so that every shell reads the same text.
+        listed = subprocess.run(command, capture_output=True, text=True, check=False, env={"LC_ALL": "C", "TZ": "UTC"})
+    except OSError:
+        return "unknown"
+    state, _, started = listed.stdout.strip().partition(" ")
+    return None if state.startswith("Z") else started.strip() or "unknown"
 
 
 def _nodes_dir() -> Path:

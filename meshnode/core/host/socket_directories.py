@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 
 from meshnode.core.host.node_registry import process_start, read_private, runtime_dir, write_private
+from meshnode.core.host.system_info import pid_scope
 from meshnode.errors import ConfigError
 
 _PREFIX = "meshnode-"
@@ -34,7 +35,7 @@ def socket_directory() -> str:
             if len(f"ipc://{directory}/pool") <= _LONGEST_ENDPOINT:
                 with contextlib.suppress(OSError):  # the owner file is only needed for cleanup
                     _remove_stale(Path(directory).parent)
-                    owner = {"pid": os.getpid(), "started": process_start(os.getpid()), "where": _pid_scope()}
+                    owner = {"pid": os.getpid(), "started": process_start(os.getpid()), "where": pid_scope()}
                     write_private(Path(directory, _OWNER), owner)
                 return directory
             os.rmdir(directory)
@@ -44,11 +45,7 @@ def socket_directory() -> str:
 def _remove_stale(location: Path) -> None:
     """Remove this user's socket directories whose owner process has definitely exited."""
     for folder in location.glob(f"{_PREFIX}*"):
-        if (
-            folder.is_symlink()
-            or (owner := read_private(folder / _OWNER)) is None
-            or owner.get("where") != _pid_scope()
-        ):
+        if folder.is_symlink() or (owner := read_private(folder / _OWNER)) is None or owner.get("where") != pid_scope():
             continue
         pid, started = owner.get("pid"), owner.get("started")
         if isinstance(pid, int) and isinstance(started, str) and _is_gone(pid, started):
@@ -66,15 +63,6 @@ def _is_gone(pid: int, started: str) -> bool:
     except OSError:
         return False
     return False
-
-
-def _pid_scope() -> str:
-    """Identify the scope in which process ids are valid: this boot and this PID namespace."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return os.uname().nodename
 
 
 def require_socket_directory() -> str:

@@ -25,7 +25,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.host.atomic_files import sync_folder, write_atomic
+from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.store.runs import (
@@ -246,7 +246,7 @@ class FileRuns(Runs):
                 _cut_torn_line(opened)
                 opened.write(data)
                 opened.flush()
-                os.fsync(opened.fileno())
+                sync_file(opened.fileno())
             if file.stat().st_size == len(data):
                 sync_folder(file.parent)
         except OSError as error:

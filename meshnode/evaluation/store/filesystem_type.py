@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from meshnode.core.host.system_info import from_psutil
+
 MOUNTS = Path("/proc/self/mountinfo")  # Linux; man 5 proc_pid_mountinfo
 
 #: Filesystems shared between machines, or between a host and its guests.
 _SHARED = frozenset(
     (
         "9p",
+        "afpfs",
         "afs",
         "beegfs",
         "ceph",
@@ -19,6 +22,7 @@ _SHARED = frozenset(
         "glusterfs",
         "gpfs",
         "lustre",
+        "macfuse",
         "ncpfs",
         "nfs",
         "nfs4",
@@ -32,6 +36,7 @@ _SHARED = frozenset(
         "vboxsf",
         "virtiofs",
         "vmhgfs",
+        "webdav",
     )
 )
 _ESCAPED = re.compile(r"\\([0-7]{3})")
@@ -45,16 +50,21 @@ def is_shared(path: Path) -> bool:
 
 def _kind_of(path: Path) -> str:
     """Return a path's filesystem type, or "" if unknown."""
+    resolved = path.resolve()
+    best, found = -1, ""
+    for point, kind in _mounts():
+        # A later mount on the same point hides an earlier one.
+        if resolved.is_relative_to(point) and len(point.parts) >= best:
+            best, found = len(point.parts), kind
+    return found
+
+
+def _mounts() -> list[tuple[Path, str]]:
+    """Return each mount point with its filesystem type, in the order of mounting."""
     try:
         lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
     except OSError:
-        return ""
-    resolved = path.resolve()
-    best, found = -1, ""
-    for line in lines:
-        mounted, _, described = line.partition(" - ")
-        point = Path(_ESCAPED.sub(lambda code: chr(int(code[1], 8)), mounted.split(" ")[4]))
-        # A later mount on the same point hides an earlier one.
-        if resolved.is_relative_to(point) and len(point.parts) >= best:
-            best, found = len(point.parts), described.split(" ")[0]
-    return found
+        partitions = from_psutil(lambda psutil: psutil.disk_partitions(all=True)) or ()
+        return [(Path(one.mountpoint), one.fstype) for one in partitions]
+    fields = ((line.split(" ")[4], line.partition(" - ")[2].split(" ")[0]) for line in lines)
+    return [(Path(_ESCAPED.sub(lambda code: chr(int(code[1], 8)), point)), kind) for point, kind in fields]

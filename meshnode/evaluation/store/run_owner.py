@@ -6,12 +6,12 @@ import hashlib
 import os
 import time
 from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from meshnode.core.host.node_registry import is_running, process_start
+from meshnode.core.host.system_info import pid_scope
 
 OWNER_KEY = "run_by"
 
@@ -62,8 +62,4 @@ def _started(pid: int) -> str | None:
 @lru_cache(maxsize=1)
 def _pid_namespace_id() -> str:
     """Identify this machine's current boot and PID namespace."""
-    try:
-        known = Path("/proc/sys/kernel/random/boot_id").read_text() + os.readlink("/proc/self/ns/pid")
-    except OSError:
-        known = os.uname().nodename
-    return hashlib.sha256(known.encode()).hexdigest()[:16]
+    return hashlib.sha256(pid_scope("\n").encode()).hexdigest()[:16]

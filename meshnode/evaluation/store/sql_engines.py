@@ -127,7 +127,7 @@ def _set_up_sqlite(connection: Any, _record: object) -> None:
     connection.isolation_level = None  # the driver's BEGIN is too late for DDL; see `_begin_sqlite`
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
-    for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "foreign_keys = ON"):
+    for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "fullfsync = ON", "foreign_keys = ON"):
         _execute_with_retry(connection, f"PRAGMA {pragma}")
 
 

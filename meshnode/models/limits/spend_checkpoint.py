@@ -11,23 +11,13 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 
 import structlog
 
+from meshnode.core.host.system_info import boot_id
 from meshnode.models.limits.spend_database import SCOPES, SpendDatabase
 
 log = structlog.get_logger("meshnode.models.limits")
-
-_BOOT = Path("/proc/sys/kernel/random/boot_id")
-
-
-def boot() -> str:
-    """Return the machine's boot id, or "" if it is unavailable."""
-    try:
-        return _BOOT.read_text().strip()
-    except OSError:
-        return ""
 
 
 class SpendCheckpoint:
@@ -40,7 +30,7 @@ class SpendCheckpoint:
 
     def before(self) -> tuple[int, dict[tuple[str, int], int]] | None:
         """Return the previous process's epoch and spend bounds by account and period, or None if unreliable."""
-        if not self._database.is_persistent or self._database.is_empty or not (now := boot()):
+        if not self._database.is_persistent or self._database.is_empty or not (now := boot_id()):
             return None
         try:
             database = self._database.connection()
@@ -60,7 +50,7 @@ class SpendCheckpoint:
         """Start a new epoch with nothing spent."""
         if self._database.is_persistent:
             forget = ("DELETE FROM held",), ("DELETE FROM noted",), ("DELETE FROM life",)
-            self._write(*forget, ("INSERT INTO life VALUES (?, ?)", boot(), epoch))
+            self._write(*forget, ("INSERT INTO life VALUES (?, ?)", boot_id(), epoch))
 
     def keep(self, account: str, period: int, money: int) -> bool:
         """Record the upper bound for an account and period. Return False if the write fails."""

@@ -23,7 +23,7 @@ from consensus.bft.node import Persist
 from consensus.machines.rounds import Submit
 from consensus.selection.scores import Reveal
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.host.atomic_files import sync_folder, write_atomic
+from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
 from meshnode.optimisation.demos.round_spec import RoundSpec
 
@@ -151,6 +151,6 @@ def _append(path: Path, line: bytes) -> None:
     with open(path, "ab", opener=private_opener) as file:
         file.write(line)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     if is_new:  # the directory entry must be durable too
         sync_folder(path.parent)

@@ -6,16 +6,15 @@ cumulative, and viewers compute rates. A report is cached for `FRESH_S`.
 
 from __future__ import annotations
 
-import os
 import resource
 import time
 from collections.abc import Callable
-from pathlib import Path
 from statistics import median
 from typing import Any, ClassVar
 
 import msgspec
 
+from meshnode.core.host.system_info import resident_bytes
 from meshnode.mesh import ChannelName, Request
 from meshnode.server.node_protocol import ServedNode
 
@@ -121,7 +120,7 @@ def _build_report(node: ServedNode) -> NodeStatusReport:
         evaluations=node.progress()[-MAX_EVALUATIONS:],
         slots=workers.get("slots", 0),
         busy=workers.get("busy", 0),
-        memory_bytes=_memory_bytes(),
+        memory_bytes=resident_bytes(),
         cpu_s=sum(resource.getrusage(resource.RUSAGE_SELF)[:2]),
         asked_by=node.models.asked_by(),
         roles=node.ecosystems.describe(),
@@ -162,11 +161,3 @@ def _links(channels: dict[str, Any]) -> list[Link]:
 
 def _latest(peer: dict[str, Any]) -> float:
     return float((peer.get("rtt") or {}).get("last_s") or 0.0)
-
-
-def _memory_bytes() -> int:
-    try:
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
-    except (OSError, ValueError, IndexError):
-        return int(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss) * 1024  # not Linux: use peak RSS
-    return pages * os.sysconf("SC_PAGE_SIZE")

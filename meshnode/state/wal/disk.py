@@ -10,6 +10,8 @@ import os
 from pathlib import Path
 from typing import Protocol
 
+from meshnode.core.host.atomic_files import sync_file
+
 # Writes and syncs in one system call (Linux 4.7). On ext4, overwriting zeros takes 55 us for 512 B and 86 us for 20 kB.
 # Appending plus fdatasync takes 89 us and 150 us, because the file's size and extents change.
 _DSYNC = getattr(os, "RWF_DSYNC", None)
@@ -102,8 +104,8 @@ class OsFile:
             written += os.pwritev(self._descriptor, [memoryview(data)[written:]], offset + written, _DSYNC)
 
     def sync(self) -> None:
-        """fdatasync, which also covers a changed size; fsync where there is no such call."""
-        getattr(os, "fdatasync", os.fsync)(self._descriptor)
+        """fdatasync, which also covers a changed size; a full sync where there is no such call, as on macOS."""
+        getattr(os, "fdatasync", sync_file)(self._descriptor)
 
     def truncate(self, size: int) -> None:
         """Truncate the file to `size` bytes."""
@@ -160,6 +162,6 @@ class OsDisk:
         """fsync the directory itself."""
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)

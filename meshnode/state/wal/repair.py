@@ -19,6 +19,7 @@ from channels.rng import chance
 from consensus.raft.configuration import Configuration
 from consensus.raft.messages import CONFIGURATION, Entry, HardState, configuration_of
 from consensus.raft.state import Stored
+from meshnode.core.host.atomic_files import sync_file
 from meshnode.state.wal import format as frames
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import OsDisk
@@ -158,6 +159,6 @@ def sync(directory: Path) -> None:
     """Flush the directory's entries to disk."""
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)

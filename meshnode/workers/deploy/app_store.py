@@ -28,7 +28,7 @@ from typing import IO
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.host.atomic_files import sync_folder, write_atomic
+from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.workers.deploy.bundle import File, check, digest_of
@@ -186,7 +186,7 @@ class AppStore:
         with open(os.open(path, flags, 0o700 if one.executable else 0o600), "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
     def _bytes_of(self, folder: str, one: File) -> bytes | None:
         """Return a file's content, or None if it has changed since the push."""
