@@ -94,7 +94,7 @@ class DetachedRuns:
         raise InvalidInput(f"this mesh has no detached run {run!r}; the newest: {newest}")
 
     async def list(self) -> Sequence[RunStatus]:
-        """Return the status of every detached run, newest first."""
+        """Return the status of every detached run, newest first. Raises NoLeader if they are unknown."""
         return await asyncio.gather(*(_status(self._mesh, record) for record in await self._records()))
 
     async def close(self) -> None:
@@ -111,6 +111,8 @@ class DetachedRuns:
     async def _records(self) -> Sequence[RunRecord]:
         with suppress(NoLeader):  # the last known state is still useful
             await self._mesh.state.barrier("linearizable", POLL_S)
+        if not (freshness := self._mesh.state.freshness).is_known:
+            raise freshness.error()
         return [record for record in self._mesh.state.machine.runs if record.status != "deleted"][::-1]
 
     def _handle(self, run_id: str) -> RunHandle:
