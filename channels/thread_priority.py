@@ -25,7 +25,10 @@ _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
 
 def threads() -> frozenset[int]:
     """Return this process's thread ids; empty on platforms other than Linux."""
-    return frozenset(map(int, os.listdir("/proc/self/task"))) if sys.platform == "linux" else frozenset()
+    try:
+        return frozenset(map(int, os.listdir("/proc/self/task")))
+    except OSError:
+        return frozenset()
 
 
 def is_io_thread(thread: int) -> bool:

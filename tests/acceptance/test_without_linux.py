@@ -50,7 +50,8 @@ def test_a_node_replaces_workers_and_recovers_from_a_crash(tmp_path: Path) -> No
         flags = ["--port", "0", "--app", "app:app", "--data-dir", "data", "--ready-file", "ready"]
         with (tmp_path / "log").open("ab") as log:
             nodes.append(subprocess.Popen([*command, "start", *flags], stderr=log, **place))
-        wait_until((tmp_path / "ready").exists, "the node to start")
+        wait_until(lambda: (tmp_path / "ready").exists() or nodes[-1].poll() is not None, "the node to start")
+        assert nodes[-1].poll() is None, (tmp_path / "log").read_text()
         return nodes[-1]
 
     def run(*arguments: str) -> str:
