@@ -15,7 +15,7 @@ from meshnode.models.error_messages import SERVER, format_wait_reason
 from meshnode.models.middleware.hedging import Hedges, hedged
 from meshnode.models.middleware.retry import ModelRetryPolicy, request_with_retry
 from meshnode.models.middleware.single_flight import Cache, with_sharing
-from meshnode.models.request_types import Answer, Call
+from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.retry_waiters import RetryWaiters
 from meshnode.models.routing import ModelLoadBalancer, RoutableEndpoint
 from meshnode.models.stored_responses import may_be_stored_elsewhere, reference_of
@@ -61,14 +61,14 @@ class ModelDispatcher:
         if failed:
             outcome = UnknownMethod(f"{call.model} is itself a model group; list its models in any_of instead")
         holder = await self._routes.find_holder(call)
-        while (target := self._routes.choose(call, failed, holder)) is not None:
-            failed.append(target)
+        while (chosen := self._choose(call, failed, holder)) is not None:
+            failed.append(chosen.target)
             try:
-                response = await self._named(target, call.model).answer(call)
+                response = await chosen.answer(call)
             except MeshError as error:
                 outcome = error
                 continue
-            is_miss = target.node_id != holder and may_be_stored_elsewhere(call, response)
+            is_miss = chosen.target.node_id != holder and may_be_stored_elsewhere(call, response)
             if not is_miss or holder is None:  # the holder's failure is the one to report
                 outcome = response
             if not is_miss and not should_fail_over(response.status):
@@ -77,8 +77,13 @@ class ModelDispatcher:
             raise outcome
         return outcome
 
-    def _named(self, target: RoutableEndpoint, model: str) -> _NamedEndpoint:
-        return _NamedEndpoint(target, f"{self._names().get(target.node_id, target.node_id)}/{model}")
+    def _choose(
+        self, call: Call, failed: Collection[RoutableEndpoint], holder: str | None = None
+    ) -> _NamedEndpoint | None:
+        if (route := self._routes.choose(call, failed, holder)) is None:
+            return None
+        target, send = route
+        return _NamedEndpoint(target, send, f"{self._names().get(target.node_id, target.node_id)}/{call.model}")
 
     def endpoints_of(self, model: str) -> list[RoutableEndpoint]:
         """Return all endpoints of a model."""
@@ -99,13 +104,12 @@ class ModelDispatcher:
         holder = await self._routes.find_holder(call)
 
         def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
-            target = self._routes.choose(call, [one.target for one in failed], holder)
-            if target is None:
-                return None
-            if used is not None:
-                used.append(target)
-            tried.append(self._named(target, call.model))
-            return tried[-1]
+            chosen = self._choose(call, [one.target for one in failed], holder)
+            if chosen is not None:
+                tried.append(chosen)
+                if used is not None:
+                    used.append(chosen.target)
+            return chosen
 
         def pause(pause_s: float) -> Awaitable[None]:
             return self.waits.pause(call.model, tried[-1].refusal, pause_s)
@@ -115,30 +119,25 @@ class ModelDispatcher:
         return answer
 
     def _send_hedge(self, call: Call, used: list[RoutableEndpoint]) -> Awaitable[Answer] | None:
-        target = self._routes.choose(call, used)
-        if target is None or not target.is_free:
-            return None
-
-        async def ask() -> Answer:
-            return await self._named(target, call.model).answer(call)
-
-        return ask()
+        chosen = self._choose(call, used)
+        return chosen.answer(call) if chosen is not None and chosen.target.is_free else None
 
 
 class _NamedEndpoint:
     """Labels an endpoint's responses and errors with its name. refusal: the last failure, shown during backoff."""
 
-    __slots__ = ("endpoint", "refusal", "target")
+    __slots__ = ("_send", "endpoint", "refusal", "target")
 
-    def __init__(self, target: RoutableEndpoint, endpoint: str) -> None:
+    def __init__(self, target: RoutableEndpoint, send: Backend, endpoint: str) -> None:
         self.target = target
+        self._send = send
         self.endpoint = endpoint
         self.refusal = ""
 
     async def answer(self, call: Call) -> Answer:
         """Send the request to the endpoint."""
         try:
-            answer = await self.target.answer(call)
+            answer = await self._send(call)
         except MeshError as error:
             self.refusal = format_wait_reason(self.endpoint, str(error))
             error.args = (f"{self.endpoint}: {error}",)

@@ -12,6 +12,7 @@ from meshnode.models.upstream_errors import is_auth_error, is_busy, is_fault
 
 _DECAY_S = 30.0
 _UNSERVED = frozenset({401, 403, 404})  # wrong API key or model name: every request will fail
+_STALE_S = 10.0  # an older output rate is replaced, so that one response shows that a server has recovered
 _WEIGHT = 0.2  # weight of the newest sample in a moving average
 
 
@@ -23,6 +24,7 @@ class EndpointStatistics:
         self._idle: asyncio.Future[None] | None = None
         self.in_flight = self.answered = self.failed = 0
         self.tokens_s = 0.0
+        self._tokens_at = -math.inf
         self._first_token_s = 0.0
         self._first_token_at = 0.0
         self._key_rejected_at = -math.inf
@@ -75,7 +77,8 @@ class EndpointStatistics:
             self.answered += well
             self.failed += not well
         if usage is not None and usage.completion > 1 and (took_s := monotonic() - started_at) > 0:
-            self.tokens_s = smoothed(self.tokens_s, usage.completion / took_s)
+            before = self.tokens_s if started_at < self._tokens_at + _STALE_S else 0.0
+            self.tokens_s, self._tokens_at = smoothed(before, usage.completion / took_s), started_at + took_s
         self.changed()
 
 

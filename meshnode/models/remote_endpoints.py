@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from time import monotonic
 from typing import Any, ClassVar
 
 import msgspec
@@ -18,6 +20,7 @@ MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
 PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles longer outages
 QUEUE_TIMEOUT_S = 600.0  # allowed for queueing on the peer, on top of the endpoint's own timeout
 LOOKUP_TIMEOUT_S = 2.0
+GOSSIP_DELAY_S = 1.0  # for this long, the load in a response is more current than any advertised one
 
 
 class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
@@ -35,12 +38,16 @@ class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
-    """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set."""
+    """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set.
+
+    server: the index of one server of a pool, for diagnosis.
+    """
 
     command: ClassVar[str] = "mesh.models.ask"
     reply: ClassVar[Any] = ResponsePart
 
     call: Call
+    server: int | None = None
 
 
 class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
@@ -59,6 +66,10 @@ class RemoteEndpoint:
         self.advertised = advertised
         self._mesh = mesh
         self._in_flight = 0  # requests from this node
+        # Other nodes' requests, according to the last response and to an advertisement received since.
+        self._reported_others = 0
+        self._reported_at = -math.inf
+        self._advertised_others: int | None = advertised.in_flight
         self._unreachable_until = 0.0
 
     @property
@@ -71,11 +82,16 @@ class RemoteEndpoint:
         """Return the advertisement, corrected by local observations."""
         advertised = self.advertised
         failing = self._unreachable_until and asyncio.get_running_loop().time() < self._unreachable_until
-        return msgspec.structs.replace(
-            advertised,
-            state="failing" if failing else advertised.state,
-            in_flight=max(advertised.in_flight, self._in_flight),
-        )
+        others = self._advertised_others
+        if others is None or monotonic() < self._reported_at + GOSSIP_DELAY_S:
+            others = self._reported_others
+        state = "failing" if failing else advertised.state
+        return msgspec.structs.replace(advertised, state=state, in_flight=self._in_flight + others)
+
+    def update(self, advertised: Offer) -> None:
+        """Accept a newer advertisement."""
+        self.advertised = advertised
+        self._advertised_others = max(0, advertised.in_flight - self._in_flight)
 
     async def answer(self, call: Call) -> Answer:
         """Send a request to the peer."""
@@ -132,7 +148,9 @@ class RemoteEndpoint:
 
     def _update_load(self, part: ResponsePart) -> None:
         if part.in_flight >= 0:
-            self.advertised = msgspec.structs.replace(self.advertised, in_flight=part.in_flight)
+            own = self._in_flight - 1  # the peer no longer counts this request
+            self._reported_others, self._reported_at = max(0, part.in_flight - own), monotonic()
+            self._advertised_others = None
 
 
 class RemoteEndpoints:
@@ -162,7 +180,7 @@ class RemoteEndpoints:
             if offer.state == "ok" and (known is None or known.advertised.state != "ok"):
                 available.add(offer.model)
             if known is not None:
-                known.advertised = offer
+                known.update(offer)
             elif self._count < MAX_ENDPOINTS:
                 self._by_model[offer.model] = endpoints
                 endpoints[node_id] = RemoteEndpoint(self._mesh, node_id, offer, self._names)

@@ -1,0 +1,73 @@
+"""Hashes the prefixes of a request's prompt, in any API format. Equal prompts give equal hashes on every node.
+
+The prompt is hashed as JSON text, without tokenizing it. Blocks grow geometrically, so even a long prompt has few.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.models.request_types import Call
+
+#: Where blocks end, in bytes: doubling up to 1 KiB, then growing by the square root of 2 up to 1 MiB.
+_BLOCK_ENDS = (*(2**power for power in range(5, 10)), *(round(2 ** (half / 2)) for half in range(20, 41)))
+_SHARED_FRACTION = 0.75  # the rest of a prompt is assumed to be specific to the request
+_ABSENT = msgspec.Raw(b"")
+
+
+class Block(NamedTuple):
+    """A part of a prompt. id: identifies the whole prefix that ends with this block."""
+
+    id: int
+    size_bytes: int
+
+
+class Prompt(NamedTuple):
+    """A prompt's complete blocks. key_blocks: how many of them form its routing key. size_bytes: their total size."""
+
+    model: str
+    blocks: list[Block]
+    key_blocks: int
+    size_bytes: int
+
+
+class _PromptFields(msgspec.Struct):
+    """The prompt fields of all formats, in the order in which servers render them."""
+
+    tools: msgspec.Raw = _ABSENT
+    system: msgspec.Raw = _ABSENT
+    instructions: msgspec.Raw = _ABSENT
+    messages: msgspec.Raw = _ABSENT
+    input: msgspec.Raw = _ABSENT
+    prompt: msgspec.Raw = _ABSENT
+    query: msgspec.Raw = _ABSENT
+
+
+_decode = msgspec.json.Decoder(_PromptFields).decode
+
+
+def prompt_of(call: Call) -> Prompt:
+    """Split a request's prompt into blocks.
+
+    The routing key covers the largest power of two within the first three quarters of the prompt. Requests that differ
+    only at the end thus share a key, and that of a conversation changes only when its length doubles.
+    """
+    try:
+        text = memoryview(b"".join(msgspec.structs.astuple(_decode(call.body))))
+    except UNDECODABLE:
+        return Prompt(call.model, [], 0, 0)  # the server reports the invalid body
+    blocks: list[Block] = []
+    start, key_blocks, checksum = 0, 0, crc32(call.model.encode())
+    for end in _BLOCK_ENDS:
+        if end > len(text):
+            break
+        checksum = crc32(text[start:end], checksum)
+        blocks.append(Block(end << 32 | checksum, end - start))
+        if end.bit_count() == 1 and end <= _SHARED_FRACTION * len(text):
+            key_blocks = len(blocks)
+        start = end
+    return Prompt(call.model, blocks, key_blocks, start)
