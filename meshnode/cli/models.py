@@ -113,10 +113,11 @@ def _parent_node_option(ctx: click.Context) -> str | None:
 
 def _row(one: dict[str, Any]) -> tuple[object, ...]:
     first_token_ms, tokens_s = one["first_token_ms"], one["tokens_s"]
+    failing = one.get("servers_failing")
     return (
         one["model"],
         one["node"],
-        one["state"],
+        one["state"] + (f" ({failing} of {one['servers']} servers failing)" if failing else ""),
         f"{one['in_flight']}/{one['places']}",
         f"{first_token_ms:.0f} ms" if first_token_ms else None,
         f"{tokens_s:.1f}" if tokens_s else None,

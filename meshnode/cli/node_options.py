@@ -130,7 +130,7 @@ _OPTIONS = (
         "model_urls",
         metavar="NAME=URL",
         multiple=True,
-        help="Offer a model from an OpenAI-compatible server; repeatable.",
+        help="Offer a model from an OpenAI-compatible server; repeatable, also with the same NAME.",
     ),
     click.option(
         "--discover-models",
@@ -188,7 +188,7 @@ def load(
         name_of=_flag,
         seeds=seeds or None,
         tags=_pairs(tags, "--tag", "gpu=yes") if tags else None,
-        model_urls=_pairs(model_urls, "--model", "small=http://127.0.0.1:8000/v1") if model_urls else None,
+        model_urls=_model_urls(model_urls) if model_urls else None,
         model_origins=model_origins or None,
         http_hosts=http_hosts or None,
         insecure=min(insecure, 2) or None,
@@ -200,6 +200,13 @@ def _flag(field: str) -> str:
     from meshnode.core.config.sources import FLAGS
 
     return f"--{FLAGS.get(field, field.replace('_', '-'))}"
+
+
+def _model_urls(pairs: Sequence[str]) -> dict[str, str | tuple[str, ...]]:
+    from meshnode.core.config.models import urls_by_model
+
+    example = "small=http://127.0.0.1:8000/v1"
+    return urls_by_model(item for pair in pairs for item in pairs_of([pair], "--model", example).items())
 
 
 def _pairs(pairs: Sequence[str], flag: str, example: str) -> dict[str, str]:

@@ -3,7 +3,9 @@
     request_types     requests, responses and the `Backend` interface that all layers share
     service           serves peers' requests and advertises this node's models (`advertisements`)
     dispatch          single flight, tracing, retry and failover; `routing` picks the endpoint
+    prefix_balancer   weighs load against prompt cache hits, using the hashes of `prompt_prefixes`
     endpoints         this node's endpoints; `remote_endpoints` are those of its peers
+    server_pool       several servers behind one endpoint
     middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight
     limits            mesh-wide rate limits and budgets
     api_fallback      uses `translation` for API formats that a provider lacks

@@ -34,7 +34,7 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     unknown. answered, failed: request counts since the endpoint opened. hedge: slow requests may be hedged. usd_in,
     usd_out: dollars per million tokens, negative if unknown. chooses: this is a model group (`model_groups`).
     upstream: a `fingerprint` of the server and its model, for cache keys. timeout_s: the longest a response may take.
-    Nodes of earlier releases send neither.
+    Nodes of earlier releases send neither. servers, servers_failing: the counts in a `server_pool`.
     """
 
     model: str
@@ -52,6 +52,8 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     chooses: bool = False
     upstream: bytes = b""
     timeout_s: float = 0.0
+    servers: int = 1
+    servers_failing: int = 0
 
 
 class NodeOffers(msgspec.Struct, array_like=True, frozen=True):

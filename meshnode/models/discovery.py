@@ -28,14 +28,17 @@ class _Models(msgspec.Struct):
 
 
 async def discover(ports: Iterable[int]) -> dict[str, ModelSettings]:
-    """Return the models served on these ports, by upstream name. The first of any duplicate name wins."""
-    found: dict[str, ModelSettings] = {}
+    """Return the models served on these ports, by upstream name. Servers of the same model form a pool."""
+    bases: dict[str, list[str]] = {}
     for port, names in zip(ports, await asyncio.gather(*map(_names_at, ports)), strict=True):
         for name in names:
-            try:
-                found.setdefault(name, checked(name, {"base": _base(port)}))
-            except ConfigError:
-                continue  # not a valid model name, e.g. a file path
+            bases.setdefault(name, []).append(_base(port))
+    found: dict[str, ModelSettings] = {}
+    for name, urls in bases.items():
+        try:
+            found[name] = checked(name, {"base": urls})
+        except ConfigError:
+            continue  # not a valid model name, e.g. a file path
     return found
 
 

@@ -31,7 +31,7 @@ MAX_PROBE_DELAY_S = 30.0
 class Endpoint:
     """A model offered by this node. Raises ConfigError for invalid settings; does not contact the server.
 
-    guard: middleware to insert between the throttle and the provider.
+    guard: middleware to insert between the throttle and the provider, given that throttle.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Endpoint:
         settings: ModelSettings,
         node_id: str,
         changed: Callable[[], None],
-        guard: BackendMiddleware | None = None,
+        guard: Callable[[Throttle], BackendMiddleware] | None = None,
     ) -> None:
         self.name = name
         self.node_id = node_id
@@ -69,7 +69,7 @@ class Endpoint:
         )
         self._unmetered = with_throttle(limited, Throttle(settings.parallel))
         if guard is not None:
-            limited = billable_only(guard)(limited)
+            limited = billable_only(guard(self._throttle))(limited)
         limited = self._with_latency_reports(limited)
         self._backend = with_statistics(
             with_breaker(with_throttle(limited, self._throttle), self._breaker), self.figures

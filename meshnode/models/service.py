@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import structlog
 
@@ -38,6 +38,7 @@ from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
+from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.model_groups import ModelGroup
 from meshnode.models.remote_endpoints import (
     DeliveryBarrier,
@@ -46,8 +47,9 @@ from meshnode.models.remote_endpoints import (
     ResponsePart,
     response_parts,
 )
-from meshnode.models.request_types import Answer, Call, Origin, Usage
+from meshnode.models.request_types import Answer, BackendMiddleware, Call, Origin, Usage
 from meshnode.models.retry_waiters import GetRetryWaiters
+from meshnode.models.server_pool import ServerPool
 from meshnode.models.stored_responses import HoldsResponse
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.usage import Use
@@ -64,6 +66,8 @@ FETCH_OFFERS_TIMEOUT_S = 5.0  # timeout for fetching all offers from a member
 DISCOVER_S = 15.0
 MAX_LEFT = 1000
 MESH_MODEL_PREFIX = "mesh/"  # prefix of mesh model names in DSPy programs
+
+LocalEndpoint: TypeAlias = Endpoint | ServerPool | ModelGroup
 
 
 class Models:
@@ -88,7 +92,7 @@ class Models:
         self._broadcast = broadcast
         self._spans = spans
         self._cache = cache
-        self._endpoints: dict[str, Endpoint | ModelGroup] = {}
+        self._endpoints: dict[str, LocalEndpoint] = {}
         self._limited: dict[str, Rules] = {}  # locally configured user and program limits
         self._gone: dict[str, Offer] = {}  # withdrawn offers that peers may still hold
         self._retiring: set[asyncio.Task[None]] = set()
@@ -195,7 +199,7 @@ class Models:
         """Return the offers of a model's endpoints, excluding groups."""
         offers = [peer.advertised for peer in self._peers.of(model).values() if not peer.advertised.chooses]
         local = self._endpoints.get(model)
-        return [*offers, local.offer()] if isinstance(local, Endpoint) else offers
+        return [*offers, local.offer()] if isinstance(local, Endpoint | ServerPool) else offers
 
     def _price_of(self, model: str, usage: Usage) -> float:
         """Return the cost in dollars, or 0 if the price is unknown."""
@@ -219,7 +223,7 @@ class Models:
     # Local endpoints.
 
     @property
-    def own(self) -> Mapping[str, Endpoint | ModelGroup]:
+    def own(self) -> Mapping[str, LocalEndpoint]:
         """This node's endpoints by model name."""
         return self._endpoints
 
@@ -265,23 +269,24 @@ class Models:
         if models and "_dispatcher" in vars(self):  # the dispatcher only exists after the first request
             self._dispatcher.waits.wake(models)
 
-    def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, Endpoint | ModelGroup]:
+    def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, LocalEndpoint]:
         """Build endpoints for new or changed models."""
         if not wanted:
             return {}
-        made: dict[str, Endpoint | ModelGroup] = {}
+        made: dict[str, LocalEndpoint] = {}
         for name, settings in wanted.items():
-            endpoint: Endpoint | ModelGroup
+            endpoint: LocalEndpoint
             if settings.any_of:
                 changed = self._changed.set
                 endpoint = ModelGroup(
                     name, settings, self._node_id, changed, self._try_each, self._price_of, self._server_offers
                 )
             else:
-                middleware = partial(
-                    with_limits, name=name, settings=settings, limits=self.limits, spending=self.spending
+                servers = [self._build_server(name, one) for one in settings.servers()]
+                is_pool = len(servers) > 1
+                endpoint = (
+                    ServerPool(name, settings, self._node_id, self._changed.set, servers) if is_pool else servers[0]
                 )
-                endpoint = Endpoint(name, settings, self._node_id, self._changed.set, middleware)
             known = self._endpoints.get(name)
             is_new = known is None or not known.has_same_settings(endpoint)
             if is_new:
@@ -291,6 +296,12 @@ class Models:
             if is_new or self.limits.lacks(account, rules):
                 self.limits.configure(account, rules, known is not None)
         return made
+
+    def _build_server(self, name: str, settings: ModelSettings) -> Endpoint:
+        def limited(throttle: Throttle) -> BackendMiddleware:
+            return lambda backend: with_limits(backend, name, settings, self.limits, self.spending, throttle)
+
+        return Endpoint(name, settings, self._node_id, self._changed.set, limited)
 
     def _configures(self, account: str) -> bool:
         """Return whether this node's config limits the account."""
@@ -428,16 +439,18 @@ class Models:
         endpoint = self._endpoints.get(message.call.model)
         if endpoint is None or self._leaving:
             raise Unreachable(f"this node no longer offers the model {message.call.model!r}")
+        if isinstance(endpoint, ServerPool) and message.server in range(len(endpoint.servers)):
+            endpoint = endpoint.servers[message.server or 0]
         answer = self._streamed if message.call.stream else self._whole
         return answer(endpoint, message.call, caller.peer)
 
-    async def _whole(self, endpoint: Endpoint | ModelGroup, call: Call, peer: str) -> ResponsePart:
+    async def _whole(self, endpoint: LocalEndpoint, call: Call, peer: str) -> ResponsePart:
         with self._track_request(peer):
             answer = await endpoint.answer(call)
             body = await answer.read()
             return ResponsePart(body, answer.status, answer.headers, answer.usage, True, endpoint.figures.in_flight)
 
-    async def _streamed(self, endpoint: Endpoint | ModelGroup, call: Call, peer: str) -> AsyncIterator[ResponsePart]:
+    async def _streamed(self, endpoint: LocalEndpoint, call: Call, peer: str) -> AsyncIterator[ResponsePart]:
         with self._track_request(peer):
             parts = response_parts(await endpoint.answer(call), lambda: endpoint.figures.in_flight)
             try:

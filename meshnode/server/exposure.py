@@ -42,4 +42,5 @@ def _models_with_keys(config: Config) -> list[str]:
         models = settings_of(config)
     except ConfigError:
         return []  # start-up and `models reload` report an invalid models file
-    return sorted(name for name, one in models.items() if one.key_file or one.key_env or url_secrets(one.base or ""))
+    servers = [(name, server) for name, model in models.items() for server in model.servers()]
+    return sorted({name for name, one in servers if one.key_file or one.key_env or url_secrets(one.base or "")})

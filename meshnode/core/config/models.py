@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -33,7 +33,7 @@ _GROUP_FIELDS = ("any_of", "floor", "examples", "metric", "second_usd")
 class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Settings of one model endpoint. Times are in seconds.
 
-    base: the API's base URL, usually http://HOST:PORT/v1. None: the vendor's default.
+    base: the API's base URL, usually http://HOST:PORT/v1. None: the vendor's default. A section may list several.
     model: the model's name on the server. None: the same as in the mesh.
     api: openai (any compatible server), azure, anthropic, gemini, or the name of an installed provider.
     key_file, key_env: the source of the API key. A relative path starts at the configuration file's directory.
@@ -92,6 +92,21 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             raise ConfigError(f"{where}: no API key found")
         return key
 
+    def servers(self) -> list[ModelSettings]:
+        """Return the settings of each of the model's servers."""
+        return [self]
+
+
+class PoolSettings(ModelSettings, frozen=True, kw_only=True):
+    """Settings of a section whose `base` lists several servers. `base` is the first of `bases`."""
+
+    bases: tuple[str, ...]
+
+    def servers(self) -> list[ModelSettings]:
+        """Return the settings of each of the model's servers."""
+        shared = {field: getattr(self, field) for field in ModelSettings.__struct_fields__}
+        return [ModelSettings(**{**shared, "base": base}) for base in self.bases]
+
 
 class ModelConfigSource(Protocol):
     """The model-related part of a node's configuration."""
@@ -107,7 +122,7 @@ class ModelConfigSource(Protocol):
         ...
 
     @property
-    def model_urls(self) -> Mapping[str, str]:
+    def model_urls(self) -> Mapping[str, str | Sequence[str]]:
         """Base URLs by model name, from `--model`."""
         ...
 
@@ -137,6 +152,14 @@ def settings_of(config: ModelConfigSource) -> dict[str, ModelSettings]:
         given |= read_models(config.models_file)
     given |= {name: {"base": url} for name, url in config.model_urls.items()}
     return {name: checked(name, values) for name, values in given.items()}
+
+
+def urls_by_model(pairs: Iterable[tuple[str, str]]) -> dict[str, str | tuple[str, ...]]:
+    """Collect NAME=URL pairs. A name that occurs more than once gets all its URLs."""
+    urls: dict[str, list[str]] = {}
+    for name, url in pairs:
+        urls.setdefault(name.strip(), []).append(url.strip())
+    return {name: found[0] if len(found) == 1 else tuple(found) for name, found in urls.items()}
 
 
 def limits_of(config: ModelConfigSource) -> dict[str, Rules]:
@@ -186,6 +209,8 @@ def checked(name: str, values: Any) -> ModelSettings:
     for field in values:
         if field in _SECRETS:
             raise ConfigError(f"models.{name}.{field}: inline API keys are not allowed; use key_file or key_env")
+    if isinstance(values.get("base"), list | tuple):
+        return _checked_pool(name, values)
     settings = parse_section(f"models.{name}", values, ModelSettings)
     if settings.any_of:
         _check_group(name, settings, values)
@@ -208,6 +233,16 @@ def checked(name: str, values: Any) -> ModelSettings:
         if field.endswith("_s") and not getattr(settings, field) > 0:
             raise ConfigError(f"models.{name}.{field}: must be above 0, got {getattr(settings, field)}")
     return settings
+
+
+def _checked_pool(name: str, values: Mapping[str, Any]) -> ModelSettings:
+    """Validate a section whose `base` is a list. A URL that is listed twice counts once."""
+    if not values["base"] or not all(isinstance(base, str) for base in values["base"]):
+        raise ConfigError(f"models.{name}.base: must be a URL, or a list of one or more URLs")
+    servers = {base.rstrip("/"): checked(name, {**values, "base": base}) for base in values["base"]}
+    first, *others = servers.values()
+    bases = tuple(str(server.base) for server in servers.values())
+    return PoolSettings(**msgspec.structs.asdict(first), bases=bases) if others else first
 
 
 def _check_group(name: str, settings: ModelSettings, values: Mapping[str, Any]) -> None:

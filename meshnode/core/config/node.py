@@ -24,7 +24,7 @@ from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource
 from meshnode.core.addresses import BASE_PORT, has_port, join_address, split_address
 from meshnode.core.config.controllers import read as read_controllers
 from meshnode.core.config.limits import read_limits
-from meshnode.core.config.models import checked, read_models
+from meshnode.core.config.models import checked, read_models, urls_by_model
 from meshnode.core.config.parsing import normalize_setting
 from meshnode.core.config.sources import SourcedValue, find_file, read_environment, read_file, unknown_setting_message
 from meshnode.core.config.state_url import read_url
@@ -61,7 +61,7 @@ class Config(BaseSettings):
     lm_cache_timeout_s: how long to wait for that cache before calling the model.
     models: the models that this node offers to the mesh, by name (`meshnode.core.config.models`).
     models_file: a TOML file with more models. `meshnode models reload` reads it again.
-    model_urls: NAME=URL shorthand for OpenAI-compatible servers.
+    model_urls: NAME=URL shorthand for OpenAI-compatible servers. A name may have several.
     discover_models: offer the models of servers found on their default ports on this host.
     limits: rate limits and budgets for users and programs (`meshnode.core.config.limits`).
     controllers: the mode and bounds of each controller (`meshnode.core.config.controllers`).
@@ -102,7 +102,7 @@ class Config(BaseSettings):
     lm_cache_timeout_s: float = Field(0.5, gt=0)
     models: dict[str, Any] = {}
     models_file: Path | None = None
-    model_urls: Annotated[dict[str, str], NoDecode] = {}
+    model_urls: Annotated[dict[str, str | tuple[str, ...]], NoDecode] = {}
     limits: dict[str, Any] = {}
     discover_models: bool = False
     controllers: dict[str, Any] = {}
@@ -191,7 +191,8 @@ class Config(BaseSettings):
         pairs = [pair.strip().partition("=") for pair in parts if pair.strip()]
         if not all(key and equals for key, equals, _ in pairs):
             raise ValueError(f"{info.field_name} must be K=V,K=V or a JSON object")
-        return {key: text for key, _, text in pairs}
+        found = [(key, text) for key, _, text in pairs]
+        return urls_by_model(found) if info.field_name == "model_urls" else dict(found)
 
     @field_validator("models", "controllers", "limits", mode="before")
     @classmethod

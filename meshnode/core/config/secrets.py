@@ -28,6 +28,8 @@ class ConfiguredSecrets:
         for name, value in settings.items():
             if isinstance(value, Mapping):
                 self.add_settings(value, folder)
+            elif isinstance(value, list | tuple):
+                self.values.update(secret for one in value if isinstance(one, str) for secret in url_secrets(one))
             elif not isinstance(value, str):
                 continue
             elif name in _FILE_SETTINGS:

@@ -22,6 +22,7 @@ class Charge:
 
     __slots__ = (
         "accounts",
+        "behind",
         "blocked_s",
         "budgets",
         "claims",
@@ -40,6 +41,7 @@ class Charge:
         self.accounts = accounts
         self.tokens = tokens
         self.money = money
+        self.behind = 0  # requests of the same caller that wait for this one; see `caller_lines`
         self.entered: list[AccountLeases] | None = None
         self.budgets: list[BudgetLease | None] = []
         self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import AsyncExitStack, nullcontext
 
 import msgspec
 import structlog
@@ -20,6 +21,8 @@ from meshnode.models.limits.reservations import Reservations, Risk
 from meshnode.models.limits.service import WAIT_S, LimitService, clock
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.limits.token_estimator import TokenEstimator
+from meshnode.models.middleware.fair_queue import Flow, flow_of
+from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.upstream_errors import SHOULD_RETRY
 
@@ -41,10 +44,15 @@ def _unpriced(name: str) -> str:
 
 
 def with_limits(
-    backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: SpendRecords
+    backend: Backend,
+    name: str,
+    settings: ModelSettings,
+    limits: LimitService,
+    spending: SpendRecords,
+    throttle: Throttle | None = None,
 ) -> Backend:
-    """Wrap a backend to enforce the mesh's limits and record spending."""
-    return _LimitedBackend(backend, name, settings, limits, spending).answer
+    """Wrap a backend to enforce the mesh's limits and record spending. throttle: the one whose slots requests hold."""
+    return _LimitedBackend(backend, name, settings, limits, spending, throttle).answer
 
 
 class _Admission(msgspec.Struct):
@@ -61,8 +69,15 @@ class _LimitedBackend:
     """One endpoint's admission and accounting."""
 
     def __init__(
-        self, backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: SpendRecords
+        self,
+        backend: Backend,
+        name: str,
+        settings: ModelSettings,
+        limits: LimitService,
+        spending: SpendRecords,
+        throttle: Throttle | None,
     ) -> None:
+        self._throttle = throttle
         self._backend = backend
         self._name = name
         self._limits = limits
@@ -111,33 +126,50 @@ class _LimitedBackend:
         profile = profile_of(call)
         tokens, least = self._estimator.rate_tokens(clock(), profile)
         admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
+        budgets, flow = [one for one in limited if one[1].money], flow_of(call)
+        self._limits.check_size(admission.charge)
         try:
-            if budgets := [one for one in limited if one[1].money]:
-                await self._reserve(admission, budgets)
-            await self._limits.enter(admission.charge)
+            is_reserved = (self._server, flow) not in self._limits.lines and self._reserve(admission, budgets) is None
+            if not (is_reserved and self._limits.try_enter(admission.charge)):
+                await self._wait(flow, admission, () if is_reserved else budgets)
         except BaseException:
             self._release(admission)
             raise
         return admission
 
-    async def _reserve(self, admission: _Admission, budgets: Sequence[tuple[str, Rules]]) -> None:
-        """Size the budget reservation. A request without a known bound first waits for a slot."""
-        reservations, profile, began_s = self._reservations, admission.profile, clock()
+    async def _wait(self, flow: Flow, admission: _Admission, budgets: Sequence[tuple[str, Rules]]) -> None:
+        """Wait for quota, leaving the endpoint's slot to other callers. budgets: those still to be reserved.
+
+        The flow's turn ends only once the request has a slot again, so at most one of its requests holds unused quota.
+        """
+        began_s, released = clock(), nullcontext() if self._throttle is None else self._throttle.released(flow)
+        async with AsyncExitStack() as turn, released:
+            await turn.enter_async_context(self._limits.lines.turn((self._server, flow), admission.charge, WAIT_S))
+            while (account := self._reserve(admission, budgets)) is not None:
+                assert self._reservations is not None, "only a priced request can lack a slot"
+                try:
+                    async with asyncio.timeout(began_s + WAIT_S - clock()):
+                        await self._reservations.released()
+                except TimeoutError:
+                    why = f"the budget of {name_of(account)} allows few concurrent calls of unknown cost; raise it"
+                    raise Overloaded(f"no quota within {WAIT_S:g} s: {why}", retry_after_s=10.0) from None
+            await self._limits.enter(admission.charge)
+
+    def _reserve(self, admission: _Admission, budgets: Sequence[tuple[str, Rules]]) -> str | None:
+        """Size the budget reservation, or return the account that has no slot for a request without a known bound."""
+        if not budgets:
+            return None
+        reservations, profile = self._reservations, admission.profile
         if reservations is None:
             raise InvalidInput(_unpriced(self._name))
-        while (risk := reservations.risk(profile)) != "none" and self._is_paid:
+        if (risk := reservations.risk(profile)) != "none" and self._is_paid:
             left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
-            if reservations.try_acquire(account, risk, profile, left):
-                admission.slot = account
-                break
-            try:
-                async with asyncio.timeout(began_s + WAIT_S - clock()):
-                    await reservations.released()
-            except TimeoutError:
-                why = f"the budget of {name_of(account)} allows few concurrent calls of unknown cost; raise it"
-                raise Overloaded(f"no quota within {WAIT_S:g} s: {why}", retry_after_s=10.0) from None
+            if not reservations.try_acquire(account, risk, profile, left):
+                return account
+            admission.slot = account
         admission.risk, admission.estimate = risk, reservations.estimate(profile)
         admission.charge.money = admission.estimate + reservations.excess(clock(), risk)
+        return None
 
     def _settle(self, call: Call, admission: _Admission | None, usage: Usage | None) -> None:
         """Record the cost of a request that reached the model, and report it to the caller in `usage.money`."""

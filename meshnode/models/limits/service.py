@@ -24,6 +24,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Ove
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.accounts import format_limit, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
+from meshnode.models.limits.caller_lines import CallerLines
 from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
@@ -69,6 +70,7 @@ class LimitService:
         self._mesh = mesh
         self._node_id = node_id
         self._checkpoint = checkpoint
+        self.lines = CallerLines()
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None
         self._next_poll_s = -math.inf
@@ -170,6 +172,18 @@ class LimitService:
             await self.sync_clock()
         return found
 
+    def check_size(self, charge: Charge) -> None:
+        """Raise InvalidInput if a request exceeds a token limit by itself."""
+        if self._shares is not None and self._shares.too_large(charge):
+            raise self._rejection(charge, self._shares)
+
+    def try_enter(self, charge: Charge) -> bool:
+        """Like `enter`, but return False instead of waiting or raising."""
+        assert self._shares is not None, "call rules() first"
+        is_admitted = self._shares.try_enter(clock(), charge)
+        self._schedule_renewal()
+        return is_admitted
+
     async def enter(self, charge: Charge) -> None:
         """Wait until a request is admitted. Call `rules` before, and always `leave` afterwards.
 
@@ -211,7 +225,7 @@ class LimitService:
             reported = ""
             for charge in self._shares.waiting:
                 reported = self._wait_reason(*charge.lacks) if charge.lacks is not None else reported
-                found[reported] = found.get(reported, 0) + 1
+                found[reported] = found.get(reported, 0) + 1 + charge.behind
         return found
 
     async def release_leases(self) -> None:

@@ -41,6 +41,7 @@ IDLE_S = 2.0  # idle time after which slots and budget are released
 MONEY_S = 4.0  # a budget lease is sized to last this long
 _LOOKAHEAD_S = 2.0  # a small request is not parked if there is room this soon
 _FIRST_S = 0.25  # shortest window for estimating demand
+_MAX_LEASED_AHEAD = 64  # requests of one caller to lease for, assuming that they resemble its first
 _CHECKPOINT_STEPS = 8  # each checkpoint covers 1/8 of the remaining lease
 #: Serial number jump that exceeds any Take still in flight from a previous process.
 _SERIAL_JUMP = 1 << 20
@@ -104,12 +105,16 @@ class Shares:
 
     def enter(self, now_s: float, charge: Charge) -> bool:
         """Admit a request and return True, or queue it behind others waiting for the same accounts."""
-        short = {each.lacks[0] for each in self.waiting if each.lacks is not None} if self.waiting else _NOTHING
-        if short.isdisjoint(charge.accounts) and self._try_admit(now_s, charge):
+        if self.try_enter(now_s, charge):
             return True
         self.waiting[charge] = None
         self._schedule(self._next_take_s(now_s, charge))
         return False
+
+    def try_enter(self, now_s: float, charge: Charge) -> bool:
+        """Admit a request if it need not wait, and return whether it was admitted."""
+        short = {each.lacks[0] for each in self.waiting if each.lacks is not None} if self.waiting else _NOTHING
+        return short.isdisjoint(charge.accounts) and self._try_admit(now_s, charge)
 
     def too_large(self, charge: Charge) -> str | None:
         """Return an account whose token limit the charge can never fit."""
@@ -242,7 +247,7 @@ class Shares:
                 charge.parked = self._without_room(now_s, charge)
             if charge.parked is None:
                 for account in charge.accounts:
-                    waiting.setdefault(account, []).append(charge)
+                    waiting.setdefault(account, []).extend([charge] * min(1 + charge.behind, _MAX_LEASED_AHEAD))
             else:
                 blocked.add(charge.parked[0])
             if (lacks := charge.parked or charge.lacks) is not None and lacks[1] in WINDOWED:

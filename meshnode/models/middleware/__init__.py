@@ -1,6 +1,6 @@
 """Composable middleware for model backends. Each layer has one concern, and users can add their own.
 
-    throttle          adaptive concurrency limit
+    throttle          adaptive concurrency limit; `fair_queue` orders the requests that wait
     timeouts          first-token, inter-token and total timeouts
     circuit_breaker   stops sending requests to a failing server until it recovers
     retry             retry and failover, never after the first token

@@ -3,6 +3,8 @@
 This applies only to embeddings, reranking, temperature 0, or when the caller opts in (`Call.reuse`); at other
 temperatures callers expect independent samples. The key hashes the upstream model and the whole request, because
 unknown fields may affect the response. Only complete successes are cached.
+
+Callers share the cache, but not requests in flight: one caller's request may be queued or rejected by its own limits.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import MeshTimeout
+from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.stream_fanout import Fanout
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.response_status import is_complete_body, stream_status
@@ -181,7 +184,11 @@ def with_sharing(
             return await send(call)
         cache_key = key_of(call, upstream_of(call.model))
         # A request that demands a fresh response joins no other.
-        key = cache_key + (call.cache_control.encode() if _max_age_s(directives) else os.urandom(16))
+        key = (
+            cache_key
+            + _encode(flow_of(call))
+            + (call.cache_control.encode() if _max_age_s(directives) else os.urandom(16))
+        )
         flight = flights.get(key)
         if flight is None:
             task = asyncio.get_running_loop().create_task(fetch(call, cache_key, key))

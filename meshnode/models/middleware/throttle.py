@@ -1,17 +1,19 @@
-"""Adaptive concurrency limit with a FIFO queue. Backs off when the server reports overload."""
+"""Adaptive concurrency limit with a fair queue. Backs off when the server reports overload."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import Overloaded
 from meshnode.models.error_messages import format_cooldown, format_retry_delay
+from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, is_busy, summarize_error
 
-MAX_QUEUED = 4096  # queue capacity; further requests are rejected immediately
+MAX_QUEUED = 16_384  # queue capacity; beyond it, the longest flow's newest request is rejected
 WAIT_S = 600.0  # longest time in the queue
 DECREASE_FACTOR = 0.7  # fraction of the concurrency that remains after an overload
 FAST_RECOVERY_FRACTION = 0.8  # recover quickly up to this fraction of the last overload level
@@ -33,7 +35,7 @@ class Throttle:
         self.running = 0
         self.allowed = float(places)
         self.paused_until = 0.0  # on the loop's clock
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._queue: FairQueue[asyncio.Future[None]] = FairQueue()
         self._waiting_max = waiting
         self._round = 0
         self._overload_level = float(places)  # concurrency when the last overload began
@@ -54,7 +56,7 @@ class Throttle:
     @property
     def waiting(self) -> int:
         """Number of requests waiting for a slot."""
-        return len(self._waiting)
+        return self._queue.size
 
     def resize(self, places: int) -> None:
         """Set the maximum concurrency. Running requests and a lower adaptive limit are unaffected."""
@@ -62,30 +64,58 @@ class Throttle:
         self.places = places
         self._admit()
 
-    async def enter(self) -> None:
-        """Wait for a slot. Raises Overloaded during a cooldown, if the queue is full, or on timeout."""
+    def try_enter(self, flow: Flow) -> bool:
+        """Take a slot if one is free. Raises Overloaded during a cooldown."""
         self._check_pause()
-        if self.running < int(self.allowed) and not self._waiting:
-            self.running += 1
-            return
-        if len(self._waiting) >= self._waiting_max:
-            raise Overloaded(f"{len(self._waiting)} calls are already queued for this model", retry_after_s=1.0)
+        if self.running >= int(self.allowed) or self._queue.size:
+            return False
+        self._start(flow)
+        return True
+
+    async def wait(self, flow: Flow, *, first: bool = False) -> None:
+        """Queue for a slot after `try_enter` has failed. first: go ahead of the flow's other requests.
+
+        Raises Overloaded if a cooldown begins, if the queue is full, or on timeout.
+        """
+        if self._queue.size >= self._waiting_max:
+            full = Overloaded(f"{self._queue.size} calls are already queued for this model", retry_after_s=1.0)
+            if (evicted := self._queue.evict_for(flow)) is None:
+                raise full
+            if not evicted.done():
+                evicted.set_exception(full)
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(slot)
+        self._queue.push(flow, slot, first=first)
         try:
             async with asyncio.timeout(WAIT_S):
                 await slot
         except BaseException as error:
+            self._queue.remove(flow, slot)
             if slot.done() and not slot.cancelled() and slot.exception() is None:
-                self.leave()  # the slot was already granted
+                self.leave(flow)  # the slot was already granted
             if isinstance(error, TimeoutError):
                 raise Overloaded(f"this model had no free slot for {WAIT_S:g} s", retry_after_s=10.0) from None
             raise
 
-    def leave(self) -> None:
+    def leave(self, flow: Flow) -> None:
         """Release a slot."""
         self.running -= 1
+        self._queue.finish(flow)
         self._admit()
+
+    @asynccontextmanager
+    async def released(self, flow: Flow) -> AsyncIterator[None]:
+        """Give up a slot while waiting for something else, then queue for another ahead of the flow's later requests.
+
+        The caller must `leave` as usual, even if this raises.
+        """
+        self.leave(flow)
+        try:
+            yield
+            if not self.try_enter(flow):
+                await self.wait(flow, first=True)
+        except BaseException:
+            self._start(flow)
+            raise
 
     def record_success(self) -> None:
         """Record a success and raise the limit."""
@@ -116,16 +146,19 @@ class Throttle:
         if wait_s > 0:
             self.paused_until = max(self.paused_until, asyncio.get_running_loop().time() + wait_s)
             # Reject queued requests, so that they can fail over.
-            waiting, self._waiting = self._waiting, deque()
-            for slot in waiting:
+            for slot in self._queue.clear():
                 if not slot.done():
                     slot.set_exception(self._pause())
 
+    def _start(self, flow: Flow) -> None:
+        self.running += 1
+        self._queue.start(flow)
+
     def _admit(self) -> None:
-        while self._waiting and self.running < int(self.allowed):
-            slot = self._waiting.popleft()
+        while self._queue.size and self.running < int(self.allowed):
+            flow, slot = self._queue.pop()
             if not slot.done():
-                self.running += 1
+                self._start(flow)
                 slot.set_result(None)
 
     def _paused_s(self) -> float:
@@ -149,12 +182,14 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
     throttle = places if isinstance(places, Throttle) else Throttle(places)
 
     async def request(call: Call) -> Answer:
-        await throttle.enter()
+        flow = flow_of(call)
+        if not throttle.try_enter(flow):
+            await throttle.wait(flow)
         began = throttle.round
         try:
             answer = await backend(call)
         except BaseException:
-            throttle.leave()
+            throttle.leave(flow)
             raise
         if is_busy(answer.status):
             if answer.headers.get(SHOULD_RETRY) != "false":
@@ -162,7 +197,7 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
                 throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
         elif answer.status < 400:
             throttle.record_success()
-        answer.when_read(lambda _, __: throttle.leave())
+        answer.when_read(lambda _, __: throttle.leave(flow))
         return answer
 
     return request

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.models.model_groups import MIN_SAMPLES, ModelGroup
+from meshnode.models.server_pool import ServerPool
 from meshnode.node.controllers.concurrency_limit import ConcurrencyController
 from meshnode.node.controllers.concurrency_limit import fact as of_endpoint
 from meshnode.node.controllers.model_choice import ModelChoiceController, fact, spent
@@ -40,7 +41,12 @@ class ModelBindings:
 
     def __call__(self) -> Mapping[str, float]:
         """Return the current statistics."""
-        own = dict(self._models.own)
+        own: dict[str, Endpoint | ModelGroup] = {}
+        for name, model in self._models.own.items():
+            if isinstance(model, ServerPool):
+                own |= {f"{name}#{number}": server for number, server in enumerate(model.servers, 1)}
+            else:
+                own[name] = model
         for name in [name for name, known in self._known.items() if own.get(name) is not known]:
             self._forget(name)
         facts: dict[str, float] = {}

@@ -87,12 +87,27 @@ class ModelRoutes:
     async def _checked(self, node_id: str, offer: Offer) -> dict[str, Any]:
         described = self._described(node_id, offer)
         began = time.monotonic()
-        status, error = 0, ""
+        probes = (self._probe(node_id, described["node"], offer.model, server) for server in range(offer.servers))
+        results = await asyncio.gather(*probes)
+        failing = [number for number, (_, error) in enumerate(results, 1) if error]
+        status, error = results[failing[0] - 1 if failing else 0]
+        if failing and offer.servers > 1:
+            error += f" (server {', '.join(map(str, failing))} of {offer.servers})"
+        return {
+            "model": described["model"],
+            "node": described["node"],
+            "status": status,
+            "error": error,
+            "took_s": round(time.monotonic() - began, 3),
+        }
+
+    async def _probe(self, node_id: str, node_name: str, model: str, server: int) -> tuple[int, str]:
+        """Return the status of one server's response, or 0, and its error, if any."""
         errors: list[tuple[int, str]] = []
         try:
             for form, body in _PROBES:
-                call = Call(offer.model, form, msgspec.json.encode({"model": offer.model, **body}))  # type: ignore[arg-type]
-                part = await self._node.mesh.request(node_id, ModelRequest(call), timeout_s=CHECK_TIMEOUT_S)
+                call = Call(model, form, msgspec.json.encode({"model": model, **body}))  # type: ignore[arg-type]
+                part = await self._node.mesh.request(node_id, ModelRequest(call, server), timeout_s=CHECK_TIMEOUT_S)
                 status, error = part.status, "" if part.status < 400 else _error_message(part)
                 if status not in (400, 404, 422):
                     break  # otherwise the next probe may succeed
@@ -101,16 +116,9 @@ class ModelRoutes:
                 # Report the most useful error: a chat error that is not about the token limit's name.
                 status, error = next((one for one in errors[:-1] if "max_" not in one[1]), errors[0])
         except MeshError as failure:
-            use_node_name(failure, node_id, described["node"])
+            use_node_name(failure, node_id, node_name)
             status, error = 0, str(failure)
-        took_s = round(time.monotonic() - began, 3)
-        return {
-            "model": described["model"],
-            "node": described["node"],
-            "status": status,
-            "error": error,
-            "took_s": took_s,
-        }
+        return status, error
 
 
 def _error_message(part: ResponsePart) -> str:

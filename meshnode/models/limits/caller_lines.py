@@ -1,0 +1,55 @@
+"""Lets each caller wait for quota with one request at a time, so that callers take turns at a limit they share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Hashable
+from contextlib import asynccontextmanager
+
+from meshnode.errors import Overloaded
+from meshnode.models.limits.leases import Charge
+
+
+class _Line:
+    __slots__ = ("head", "lock", "size")
+
+    def __init__(self, head: Charge) -> None:
+        self.head = head
+        self.lock = asyncio.Lock()
+        self.size = 0
+
+    def resize(self, change: int) -> None:
+        self.size += change
+        self.head.behind = max(0, self.size - 1)
+
+
+class CallerLines:
+    """A FIFO queue for each caller that has requests waiting for quota."""
+
+    def __init__(self) -> None:
+        self._lines: dict[Hashable, _Line] = {}
+
+    def __contains__(self, caller: Hashable) -> bool:
+        return caller in self._lines
+
+    @asynccontextmanager
+    async def turn(self, caller: Hashable, charge: Charge, timeout_s: float) -> AsyncIterator[None]:
+        """Wait behind the caller's earlier requests, and hold up its later ones. Raises Overloaded on timeout."""
+        line = self._lines.setdefault(caller, _Line(charge))
+        line.resize(1)
+        try:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await line.lock.acquire()
+            except TimeoutError:
+                why = "earlier calls are waiting for a limit; `meshnode models limit` shows which"
+                raise Overloaded(f"no quota within {timeout_s:g} s: {why}", retry_after_s=10.0) from None
+            line.head, charge.behind = charge, line.size - 1
+            try:
+                yield
+            finally:
+                line.lock.release()
+        finally:
+            line.resize(-1)
+            if not line.size:
+                del self._lines[caller]

@@ -1,0 +1,150 @@
+"""Several servers for one model on one node, such as one for each GPU.
+
+Peers see a single endpoint with the slots of all healthy servers, and this node balances among them. A request that a
+server did not work on moves to the next one immediately. After any other failure only the originating node retries, and
+the pool sends that retry to a different server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+
+import msgspec
+
+from meshnode.core.config.models import ModelSettings
+from meshnode.errors import MeshError
+from meshnode.models.advertisements import Offer, OfferState, combined_upstream, next_version
+from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
+from meshnode.models.endpoints import Endpoint
+from meshnode.models.prefix_balancer import PrefixBalancer
+from meshnode.models.prompt_prefixes import prompt_of
+from meshnode.models.request_types import Answer, Call
+from meshnode.models.stored_responses import may_be_stored_elsewhere, reference_of
+from meshnode.models.upstream_errors import is_auth_error, is_busy
+from meshnode.recovery import Category
+
+MAX_FAILED_REQUESTS = 1024
+_UNSERVED = (Category.UNREACHED, Category.BUSY)
+
+
+class ServerPool:
+    """A model that this node serves from several servers, each with its own slots, queue and health."""
+
+    def __init__(
+        self, name: str, settings: ModelSettings, node_id: str, changed: Callable[[], None], servers: Sequence[Endpoint]
+    ) -> None:
+        self.name = name
+        self.node_id = node_id
+        self.settings = settings
+        self.servers = servers
+        self.figures = EndpointStatistics(changed)
+        self._by_url = {str(server.settings.base): server for server in servers}
+        self._balancer = PrefixBalancer()
+        self._failed: OrderedDict[int, set[str]] = OrderedDict()  # servers that failed a request, by its body's hash
+        self._version = 0
+        self._backend = with_statistics(self._send, self.figures)
+
+    def answer(self, call: Call) -> Awaitable[Answer]:
+        """Send a request to one of the servers."""
+        return self._backend(call)
+
+    async def _send(self, call: Call) -> Answer:
+        prompt, holder = prompt_of(call), await self._holder(reference_of(call))
+        failed = self._failed.pop(hash(call.body), set()) if self._failed else set()
+        untried = dict(self._by_url)
+        outcomes: list[Answer | MeshError] = []
+        while untried:
+            if holder is not None and holder in untried:
+                url = holder
+            else:
+                urls = [url for url in untried if url not in failed] or untried
+                url = self._balancer.choose(prompt, {url: untried[url].offer() for url in urls})
+            outcome: Answer | MeshError
+            try:
+                outcome = await self._balancer.tracked(untried.pop(url).answer, prompt, url)(call)
+            except MeshError as error:
+                outcome = error
+            if url != holder and may_be_stored_elsewhere(call, outcome):
+                outcomes.append(outcome)
+                continue
+            outcomes.insert(0, outcome)  # a better reason to report than a server that lacks a stored response
+            if not _is_unserved(outcome):
+                if isinstance(outcome, MeshError) or outcome.status >= 500:
+                    self._failed[hash(call.body)] = failed | {url}
+                    if len(self._failed) > MAX_FAILED_REQUESTS:
+                        self._failed.popitem(last=False)
+                break
+        if isinstance(outcomes[0], MeshError):
+            raise outcomes[0]
+        return outcomes[0]
+
+    async def _holder(self, reference: str | None) -> str | None:
+        if reference is not None:
+            for url, server in self._by_url.items():
+                if await server.holds(reference):
+                    return url
+        return None
+
+    async def holds(self, reference: str) -> bool:
+        """Return whether one of the servers issued a Responses API id."""
+        return await self._holder(reference) is not None
+
+    @property
+    def state(self) -> OfferState:
+        """The health of the healthiest server."""
+        states = {server.state for server in self.servers}
+        return "ok" if "ok" in states else "busy" if "busy" in states else "failing"
+
+    @property
+    def is_free(self) -> bool:
+        """Whether a healthy server has a free slot."""
+        return any(server.is_free for server in self.servers)
+
+    def try_again(self) -> bool:
+        """Clear every server's cooldown, circuit breaker and key rejection. Return whether any was active."""
+        return sum(server.try_again() for server in self.servers) > 0
+
+    def offer(self) -> Offer:
+        """Return a fresh advertisement for the servers together."""
+        offers, state, figures = [server.offer() for server in self.servers], self.state, self.figures
+        self._version = next_version(self._version)
+        return msgspec.structs.replace(
+            offers[0],
+            version=self._version,
+            state=state,
+            places=sum(offer.places for offer in offers if offer.state == state),
+            in_flight=figures.in_flight,
+            first_token_ms=round(figures.first_token_s * 1000, 1),
+            tokens_s=round(figures.tokens_s, 1),
+            answered=figures.answered,
+            failed=figures.failed,
+            upstream=combined_upstream(offers),
+            servers=len(offers),
+            servers_failing=sum(offer.state == "failing" for offer in offers),
+        )
+
+    def has_same_settings(self, other: object) -> bool:
+        """Return whether both pools have the same settings and API key."""
+        if not isinstance(other, ServerPool):
+            return False
+        return self.settings == other.settings and self.servers[0].has_same_settings(other.servers[0])
+
+    async def retire(self) -> None:
+        """Wait for in-flight requests, then close the servers' endpoints."""
+        try:
+            await self.figures.idle()
+        finally:
+            await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close the servers' endpoints."""
+        await asyncio.gather(*(server.aclose() for server in self.servers))
+
+
+def _is_unserved(outcome: Answer | MeshError) -> bool:
+    """Return whether a server failed without working on the request, so that trying another costs nothing."""
+    if isinstance(outcome, MeshError):
+        return outcome.category in _UNSERVED or outcome.code == "bad_answer"
+    return is_busy(outcome.status) or is_auth_error(outcome.status) or outcome.status == 404
