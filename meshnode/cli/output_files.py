@@ -14,9 +14,10 @@ from typing import IO
 
 from meshnode.cli.output import print_text, result_stream
 from meshnode.core.host.atomic_files import AtomicFile, descriptor_of, is_stream
+from meshnode.core.host.node_registry import running
 from meshnode.errors import ConfigError, MeshError
 
-_KEY_HEADER = re.compile(rb"^meshnode-[a-z-]+ 1\r?$", re.MULTILINE)
+_KEY_HEADER = re.compile(rb"^(?:meshnode-[a-z-]+ 1|-----BEGIN [A-Z ]+-----|sk-mesh-[\w-]+)\r?$", re.MULTILINE)
 
 
 def check_outputs(outputs: Mapping[str, Path | None], inputs: Iterable[str | Path | None] = ()) -> None:
@@ -163,6 +164,12 @@ def _protected_kind(path: Path) -> str | None:
         return "Python source code"
     with path.open("rb") as file:
         head = file.read(4096)
-    if real.name in ("identity.key", "model.key") or _KEY_HEADER.search(head):
+    if real.name in ("identity.key", "model.key") or _KEY_HEADER.search(head) or _is_node_token(head):
         return "a key file"
     return "a database" if head.startswith(b"SQLite format 3\0") else None
+
+
+def _is_node_token(content: bytes) -> bool:
+    """Whether the content is the token or shared API key of a node on this machine."""
+    text = content.decode(errors="replace").strip()
+    return bool(text) and "\n" not in text and any(text in (node.token, node.model_key) for node in running())

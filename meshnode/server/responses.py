@@ -22,9 +22,14 @@ def json_response(value: Any, status: int = 200) -> Response:
     return Response(to_json(value) + b"\n", status, media_type="application/json")
 
 
+def error_body(code: str, message: str) -> dict[str, Any]:
+    """Build the body of an error response, or the last line of a failed stream, with secrets redacted."""
+    return {"error": {"code": code, "message": hide_in_text(message)}}
+
+
 def error_response(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
     """Build an error response with secrets redacted."""
-    response = json_response({"error": {"code": code, "message": hide_in_text(message)}}, status)
+    response = json_response(error_body(code, message), status)
     if retry_after_s > 0:
         response.headers["retry-after"] = str(max(1, round(retry_after_s)))
     return response

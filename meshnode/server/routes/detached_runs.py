@@ -28,7 +28,7 @@ from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_ru
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import json_response, to_json
+from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes.evaluate import LineBody, read_examples
 
 STATUS_EVERY_S = 0.5
@@ -151,6 +151,6 @@ class DetachedRunRoutes:
             summary = {name: value for name, value in result.to_json().items() if name != "results"}
             yield bytes(chunk) + to_json({"result": summary}) + b"\n"
         except MeshError as error:
-            yield to_json({"error": {"code": error.code, "message": str(error)}}) + b"\n"
+            yield to_json(error_body(error.code, str(error))) + b"\n"
         finally:
             waiting.cancel()

@@ -27,7 +27,7 @@ from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
 from meshnode.evaluation.store import default_url
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.responses import status_of, to_json
+from meshnode.server.responses import error_body, status_of, to_json
 
 MAX_LINE_BYTES = 16 * 1024 * 1024
 QUEUED_CHUNKS = 4
@@ -86,7 +86,7 @@ class EvaluateEndpoint:
             error = Unreachable(f"{self._node.ready['name']} was stopped before the evaluation ended")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FINAL_WRITE_TIMEOUT_S):  # a stalled client must not delay shutdown
-                    await reply.finish(status_of(error), {"error": {"code": error.code, "message": str(error)}})
+                    await reply.finish(status_of(error), error_body(error.code, str(error)))
 
     async def _evaluate(self, body: LineBody, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
         streamed = "rows=streamed" in preferences
@@ -110,7 +110,7 @@ class EvaluateEndpoint:
                 **{name: value for name, value in given.items() if value is not None},
             )
         except MeshError as error:
-            return status_of(error), {"error": {"code": error.code, "message": str(error)}}
+            return status_of(error), error_body(error.code, str(error))
         except Exception as error:
             log.error("evaluation failed", error=repr(error), exc_info=error)
             message = f"{type(error).__name__} in the evaluation; see the node's log"

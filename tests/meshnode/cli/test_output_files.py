@@ -48,6 +48,8 @@ def project(tmp_path):
     (tmp_path / "hard.jsonl").hardlink_to(tmp_path / "dev.jsonl")
     save_keys(tmp_path / "mesh.key", KeyFile((make_key(),)))
     make_authority(tmp_path / "ca.key")
+    (tmp_path / "tls").write_text("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
+    (tmp_path / "personal").write_text("sk-mesh-user-abc\n")
     return tmp_path
 
 
@@ -65,6 +67,8 @@ def contents(folder):
         (f"eval qa dev.jsonl {LOCAL} --out new.csv --junit ./new.csv", "the output of --out"),
         (f"eval qa dev.jsonl {LOCAL} --junit app.py", "source code"),
         (f"eval qa dev.jsonl {LOCAL} --junit ca.key", "a key file"),
+        (f"eval qa dev.jsonl {LOCAL} --junit tls", "a key file"),
+        (f"optimize qa dev.jsonl {LOCAL} --out personal", "a key file"),
         (f"eval misspelt dev.jsonl {LOCAL} --out old.jsonl --junit old.xml", "misspelt"),
         (f"optimize qa dev.jsonl {LOCAL} --train old.jsonl --out old.jsonl", "the input"),
         (f"optimize qa dev.jsonl {LOCAL} --base state.json --out state.json", "the input"),
