@@ -6,6 +6,7 @@
     ledger.py      Limit, Take -> Limited, Taken, Refusal: mesh-wide limits
     runs.py        CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun -> RunRecord, Refusal: detached runs
     api_keys.py    AddKey, RevokeKey -> ApiKey, Refusal: personal API keys
+    promotions.py  Promote, RollBack -> HistoryEntry, Refusal: the default state of each program
     composite.py   combines them in one `Machine` behind Raft client sessions; snapshot, restore, digest
 
 How a node's variables API uses them:

@@ -38,7 +38,7 @@ import msgspec
 from consensus.bft.certificate import Verify
 from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
-from consensus.machines import api_keys, formats, ledger, rounds, runs, sessions, variables
+from consensus.machines import api_keys, formats, ledger, promotions, rounds, runs, sessions, variables
 from consensus.machines.values import Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
@@ -47,7 +47,13 @@ _PART_VARIABLES = 64
 _PART_SESSIONS = 512
 
 Command: TypeAlias = (
-    variables.Command | sessions.Command | rounds.Command | ledger.Command | runs.Command | api_keys.Command
+    variables.Command
+    | sessions.Command
+    | rounds.Command
+    | ledger.Command
+    | runs.Command
+    | api_keys.Command
+    | promotions.Command
 )
 _OF_SESSIONS = (sessions.Start, sessions.Renew, sessions.Stop)
 _OF_ROUNDS = (rounds.OpenRound, rounds.Submit, rounds.Commit, rounds.Show, rounds.Proceed, rounds.Settle)
@@ -55,6 +61,7 @@ _OF_LEDGER = (ledger.Limit, ledger.Take)
 _WITH_LEDGER = formats.SINCE[ledger.Take]
 _WITH_RUNS = formats.SINCE[runs.CreateRun]
 _WITH_KEYS = formats.SINCE[api_keys.AddKey]
+_WITH_PROMOTIONS = formats.SINCE[promotions.Promote]
 Result: TypeAlias = (
     variables.Written
     | variables.Compared
@@ -65,6 +72,7 @@ Result: TypeAlias = (
     | ledger.Taken
     | runs.RunRecord
     | api_keys.ApiKey
+    | promotions.HistoryEntry
     | Refusal
 )
 Change: TypeAlias = variables.Change | sessions.SessionChange | rounds.RoundChange
@@ -118,6 +126,7 @@ _command_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(
     | ledger.Take
     | runs.Command
     | api_keys.Command
+    | promotions.Command
 )
 _set_decoder = msgspec.msgpack.Decoder(variables.Set)
 _sets_decoder = msgspec.msgpack.Decoder(variables.Sets)
@@ -213,6 +222,7 @@ class Machine:
         self.ledger = ledger.Ledger()
         self.runs = runs.RunRecords()
         self.api_keys = api_keys.ApiKeys()
+        self.promotions = promotions.Promotions()
         self._clients = clients.ClientSessions(
             self._run,
             packing=clients.Packing(self._run_all, _unpacked, unpacked_answers),
@@ -257,6 +267,8 @@ class Machine:
             refusal = self.runs.check(command)
         elif isinstance(command, api_keys.COMMANDS):
             refusal = self.api_keys.check(command)
+        elif isinstance(command, promotions.COMMANDS):
+            refusal = self.promotions.check(command)
         else:
             refusal = self.variables.check(command) or self._without_session(command)
         if refusal is not None:
@@ -285,7 +297,12 @@ class Machine:
             list(self.rounds),
             [
                 part.dump()
-                for since, part in ((_WITH_LEDGER, self.ledger), (_WITH_RUNS, self.runs), (_WITH_KEYS, self.api_keys))
+                for since, part in (
+                    (_WITH_LEDGER, self.ledger),
+                    (_WITH_RUNS, self.runs),
+                    (_WITH_KEYS, self.api_keys),
+                    (_WITH_PROMOTIONS, self.promotions),
+                )
                 if written >= since
             ],
         )
@@ -316,6 +333,9 @@ class Machine:
             restored_keys = api_keys.ApiKeys()
             if header.format_version >= _WITH_KEYS:
                 restored_keys.restore(next(parts, b""))
+            restored_promotions = promotions.Promotions()
+            if header.format_version >= _WITH_PROMOTIONS:
+                restored_promotions.restore(next(parts, b""))
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
@@ -336,6 +356,7 @@ class Machine:
         self.ledger = restored_ledger
         self.runs = restored_runs
         self.api_keys = restored_keys
+        self.promotions = restored_promotions
 
     def digest(self) -> str:
         """SHA-256 of the snapshot: equal on all nodes that applied the same entries."""
@@ -401,6 +422,8 @@ class Machine:
             return _encoder.encode(self.runs.apply(command))
         if isinstance(command, api_keys.COMMANDS):
             return _encoder.encode(self.api_keys.apply(command))
+        if isinstance(command, promotions.COMMANDS):
+            return _encoder.encode(self.promotions.apply(command))
         refusal = self._without_session(command) if isinstance(command, variables.Register) else None
         if refusal is not None:
             return _encoder.encode(refusal)

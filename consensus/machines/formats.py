@@ -26,7 +26,7 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines import api_keys, ledger, runs
+from consensus.machines import api_keys, ledger, promotions, runs
 from consensus.machines.values import Refusal, refuse
 
 FIRST = 2  # the first released format; format 1 used entry indexes as versions
@@ -37,6 +37,7 @@ SINCE: dict[type, int] = {
     ledger.Take: 3,
     **dict.fromkeys(runs.COMMANDS, 4),
     **dict.fromkeys(api_keys.COMMANDS, 4),
+    **dict.fromkeys(promotions.COMMANDS, 4),
 }
 
 #: The newest format that this release supports.

@@ -29,6 +29,7 @@ COMMANDS = {
     "runs": "runs:runs",
     "optimize": "optimize:optimize",
     "demos": "demos:demos",
+    "promote": "promote:promote",
     "models": "models:models",
     "ask": "ask:ask",
     "spend": "limits:spend",

@@ -56,7 +56,12 @@ MESH_WIDE_ROUTES = frozenset(
         "/variables",
     }
 )
-MESH_WIDE_PREFIXES = ("/variables/", "/detached-runs")
+MESH_WIDE_PREFIXES = ("/variables/", "/detached-runs", "/programs/")
+
+
+def program_path(program: str) -> str:
+    """Return the route of a program."""
+    return f"/programs/{quote(program, safe='', errors='replace')}"
 
 
 def get(node: NodeTarget, path: str, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:

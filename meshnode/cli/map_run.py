@@ -10,7 +10,6 @@ from typing import Any
 
 import click
 
-from meshnode.cli.dataset_options import data_argument
 from meshnode.cli.detached import check_detach, submit_detached
 from meshnode.cli.evaluate import EXIT_FAILED, evaluate, request_options
 from meshnode.cli.file_options import FILE
@@ -18,14 +17,18 @@ from meshnode.cli.output import print_json, print_pairs, print_status, reserve_s
 
 _EVAL_ONLY = ("program", "data", "metric", "out", "junit", "fail_under", "repeat")
 
+_FOR_ONE_INPUT = ("program", "inputs", "state", "task_timeout_s", "app", "seed", "key_file", "node", "as_json")
+
 
 @click.command()
 @click.argument("program")
-@data_argument
+@click.argument("data", metavar="[DATA…]", nargs=-1)
+@click.option("--input", "inputs", metavar="JSON", help="Run once on this JSON object, or - for standard input.")
 @click.option("--out", metavar="FILE", type=FILE, help="Write inputs and outputs to a .csv, .jsonl or .parquet file.")
 def run(
     program: str,
     data: tuple[str, ...],
+    inputs: str | None,
     out: Path | None,
     columns: tuple[str, ...],
     state: Path | None,
@@ -39,21 +42,30 @@ def run(
     as_json: bool,
     **flags: Any,
 ) -> None:
-    """Run a program over each row of a file and save its outputs.
+    """Run a program over each row of a file, or on one input.
 
     DATA are the same files as for `eval`, but need no labels. The exit code is 1 if all rows failed, or if a server or
-    the network made any row fail.
+    the network made any row fail. With --input, it prints the prediction and the program's version as JSON.
     """
     from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.eval_rows import parse_row
     from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
     from meshnode.cli.file_options import config_files
     from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.run_once import run_once
     from meshnode.cli.table_output import TableOutput, table_format
     from meshnode.cli.temporary_node import temporary_node_config
     from meshnode.evaluation.options import NO_METRIC
     from meshnode.evaluation.table_export import error_line
 
+    if inputs is not None:
+        _check_single_input()
+        options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), **flags)
+        config = temporary_node_config(app, seed, key_file) if app or seed else None
+        run_once(program, inputs, options, node=node, config=config)
+        return
+    if not data:
+        raise click.UsageError("give a file of inputs, or one input with --input JSON")
     check_detach(detach, name, {"--resume": flags["resume"], "--no-keep": keep is False or None})
     if out is not None:
         table_format(out)
@@ -104,6 +116,15 @@ def run(
 
 
 run.params += [parameter for parameter in evaluate.params if parameter.name not in _EVAL_ONLY]
+
+
+def _check_single_input() -> None:
+    """Reject the arguments that apply only to a file of inputs."""
+    context = click.get_current_context()
+    for parameter in run.params:
+        is_given = context.get_parameter_source(parameter.name or "") is click.core.ParameterSource.COMMANDLINE
+        if is_given and parameter.name not in _FOR_ONE_INPUT and context.params[parameter.name or ""] != ():
+            raise click.BadParameter("cannot be combined with --input; leave it out", param=parameter)
 
 
 def report(result: dict[str, Any], first_error: str | None, *, as_json: bool, quiet: bool) -> None:

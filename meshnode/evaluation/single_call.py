@@ -6,18 +6,57 @@ A call that times out is not retried, because its side effects have already happ
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from meshnode.errors import InvalidInput, RemoteError
+from msgspec.structs import replace
+
+from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.coordinator import TRIED_ONCE, Evaluation, Settings
 from meshnode.evaluation.dataset import fields_of
 from meshnode.evaluation.options import EVALUATE, check_options, check_program_and_metric
+from meshnode.evaluation.promoted_state import current_promotion
+from meshnode.evaluation.scheduler.effects import Fail, Send
+from meshnode.evaluation.scheduler.executor import HostFailure
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.mesh import Mesh
 
 
-async def run_program(
+class ProgramResponse(NamedTuple):
+    """A prediction and what made it.
+
+    version, digest: of the promoted state. The version is 0 for the program as built, and None for an explicit state.
+    app: the version of the code; empty if unknown. node: the name of the node that ran it.
+    """
+
+    prediction: Any
+    version: int | None
+    digest: str
+    app: str
+    node: str
+
+
+class _SingleCall(Evaluation):
+    """An evaluation of one example that keeps the reply's app version and the error that prevented a reply."""
+
+    user = ""
+    app = ""
+    failure: MeshError | None = None
+
+    def task(self, send: Send) -> RunTask:
+        return replace(super().task(send), user=self.user)
+
+    def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
+        self.app = reply.version
+        return super().judge(send, reply)
+
+    def fail(self, failed: Fail) -> None:
+        self.failure = failed.reason
+        super().fail(failed)
+
+
+async def call_program(
     mesh: Mesh,
     program: str,
     inputs: Mapping[str, Any],
@@ -26,10 +65,12 @@ async def run_program(
     distributed: Distributed = "auto",
     tags: Mapping[str, str] | None = None,
     timeout_s: float = 120.0,
-) -> Any:
-    """Run a program on an eligible node and return its prediction. For `state`, see `state_loading`.
+    user: str = "",
+) -> ProgramResponse:
+    """Run a program on an eligible node. state: see `state_loading`; by default, the promoted one.
 
-    Raises RemoteError for a program exception (`code` is its type name), and anything that `evaluate` raises.
+    Raises RemoteError for a program exception (`code` is its type name), and anything that `evaluate` raises. If the
+    program did not finish, the RemoteError's `__cause__` is the MeshError that says why.
     """
     check_program_and_metric(program, _unscored)
     check_options(EVALUATE, {"distributed": distributed, "tags": tags, "timeout_s": timeout_s})
@@ -37,19 +78,28 @@ async def run_program(
         raise InvalidInput(
             f"the inputs of {program!r} are a {type(inputs).__name__}; give them by name: {{'question': 'Why?'}}"
         )
+    version, data, digest = (
+        await current_promotion(mesh, program) if state is None else (None, state_as_json(state), "")
+    )
     settings = Settings(
         metric=_unscored,
         distributed=distributed,
-        state=None if state is None else state_as_json(state),
+        state=data,
         tags=tags or {},
         task_timeout_s=timeout_s,
         retry_timeouts=False,
     )
-    result = await Evaluation(mesh, program, [fields], settings).run()
-    [row] = result.results
+    call = _SingleCall(mesh, program, [fields], settings)
+    call.user = user
+    [row] = (await call.run()).results
     if row.error is not None:
-        raise RemoteError(row.error.message.removesuffix(TRIED_ONCE), code=row.error.type)
-    return row.prediction
+        raise RemoteError(row.error.message.removesuffix(TRIED_ONCE), code=row.error.type) from call.failure
+    return ProgramResponse(row.prediction, version, digest, call.app, row.node)
+
+
+async def run_program(mesh: Mesh, program: str, inputs: Mapping[str, Any], **options: Any) -> Any:
+    """Return only the prediction of `call_program`."""
+    return (await call_program(mesh, program, inputs, **options)).prediction
 
 
 def _unscored(_example: Any, _prediction: Any, _trace: Any = None) -> float:

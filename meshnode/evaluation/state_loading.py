@@ -1,4 +1,7 @@
-"""Loads a program's state from a mapping, JSON bytes, a JSON file or a compiled DSPy program."""
+"""Loads a program's state from a mapping, JSON bytes, a JSON file or a compiled DSPy program.
+
+The output of demo selection, with or without its proof, is read as the state {"demos": […]}.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,47 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from consensus.selection.agreement import Proof, check_proof
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.node_identity import verify
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
 from meshnode.programs.adapters import adapter_for
 
+_PROOF_KEYS = frozenset({"mesh_id", "round_id", "validators", "candidates", "certificate"})
+_SELECTION_KEYS = frozenset({"demos", "scores", "digest", "decided"})
+
 
 def state_as_json(given: Any) -> bytes:
-    """Return the state as JSON. Bytes are passed through unchecked. Raises InvalidInput."""
+    """Return the state as JSON. Other bytes are not validated. Raises InvalidInput."""
+    data = _serialized(given)
+    if b'"certificate"' not in data and b'"decided"' not in data:
+        return data
+    state = _object(data, "the state")
+    return to_json({"demos": _selected_demos(state, data)}) if _is_selection(state) else data
+
+
+def state_as_object(given: Any) -> Mapping[str, Any]:
+    """Return the state as a mapping. Raises InvalidInput."""
+    if isinstance(given, Mapping) and not _is_selection(given):
+        return given
+    return _object(state_as_json(given), "the state")
+
+
+def _is_selection(state: Mapping[str, Any]) -> bool:
+    return state.keys() >= _PROOF_KEYS or state.keys() >= _SELECTION_KEYS
+
+
+def _selected_demos(selection: Mapping[str, Any], data: bytes) -> Any:
+    if "demos" in selection:
+        return selection["demos"]
+    try:  # earlier releases wrote only the proof
+        return [from_json(one.demo) for one in check_proof(from_json(data, Proof), verify)]
+    except (ValueError, *UNDECODABLE) as error:
+        raise InvalidInput(f"the state is an invalid proof of demo selection: {error}") from None
+
+
+def _serialized(given: Any) -> bytes:
     if isinstance(given, bytes | bytearray | memoryview):
         return bytes(given)
     if isinstance(given, Mapping):
@@ -30,13 +66,6 @@ def state_as_json(given: Any) -> bytes:
         f"the state is a {type(given).__name__}; give a dict, its JSON as bytes, the path of a JSON file, or a "
         "compiled dspy.Module"
     )
-
-
-def state_as_object(given: Any) -> Mapping[str, Any]:
-    """Return the state as a mapping. Raises InvalidInput."""
-    if isinstance(given, Mapping):
-        return given
-    return _object(state_as_json(given), "the state")
 
 
 def _read(path: Path) -> bytes:

@@ -158,8 +158,9 @@ def _key(reach: GatewayAddress) -> str:
     import dspy
 
     names = running_here.get() or dspy.settings.get(SETTING) or running_here.common()
-    program, run, mark = names
-    return reach.key_for(program=program or _outermost(dspy.settings.get("caller_modules") or ()), run=run, mark=mark)
+    program, run, mark, user = names
+    program = program or _outermost(dspy.settings.get("caller_modules") or ())
+    return reach.key_for(user=user, program=program, run=run, mark=mark)
 
 
 def _outermost(modules: Sequence[Any]) -> str:

@@ -19,8 +19,8 @@ BASE_VARIABLE = "_MESHNODE_MODELS_BASE"
 KEY_VARIABLE = "_MESHNODE_MODELS_KEY"
 
 
-#: Program name, run id and task marker (`meshnode.programs.tasks.abandoned`).
-Names: TypeAlias = tuple[str, str, str]
+#: Program name, run id, task marker (`meshnode.programs.tasks.abandoned`) and user.
+Names: TypeAlias = tuple[str, str, str, str]
 
 
 class _Run:
@@ -58,8 +58,8 @@ class RunningPrograms:
         """Return the names shared by all running programs, with "" where they differ."""
         with self._lock:
             names = [run.names for run in self._all]
-        program, run, mark = ({one[index] for one in names} for index in range(3))
-        return _only(program), _only(run), _only(mark)
+        program, run, mark, user = ({one[index] for one in names} for index in range(4))
+        return _only(program), _only(run), _only(mark), _only(user)
 
 
 def _only(found: set[str]) -> str:

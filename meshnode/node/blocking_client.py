@@ -20,6 +20,7 @@ import structlog
 from meshnode.core.config.node import Config
 from meshnode.detached.blocking_api import BlockingDetachedRuns
 from meshnode.errors import AppError, Closed
+from meshnode.evaluation.promoted_state import starting_promotion
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.store.remote import RemoteRuns
 from meshnode.evaluation.store.runs import LAST, Run
@@ -29,6 +30,7 @@ from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
+from meshnode.optimisation.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import KeptRun
@@ -109,6 +111,11 @@ class BlockingMesh:
     def detached(self) -> BlockingDetachedRuns:
         """Runs that outlive this process: `mesh.detached.evaluate("qa", examples).wait()`."""
         return BlockingDetachedRuns(self._run, self._node.detached)
+
+    @property
+    def programs(self) -> BlockingPrograms:
+        """Promotion and single calls: `mesh.programs.promote("qa", result.state)`."""
+        return BlockingPrograms(self._run, self._node.programs)
 
     @property
     def ecosystems(self) -> BlockingEcosystems:
@@ -218,8 +225,10 @@ class BlockingMesh:
         """Return the app's program as a `dspy.Module` that runs on the mesh, or locally if there are no peers.
 
         program: a starting point, either a compiled program of the same shape or a state (a dict, JSON bytes or a file
-        path). Raises AppError for an unknown program.
+        path); by default, its promoted state. Raises AppError for an unknown program.
         """
+        if program is None:
+            program = self._run(starting_promotion(self._node.mesh, name)).state
         made = self._dspy("proxy").remote(self._linked(), name, program)
         self._warn_of_version(name)
         return made

@@ -47,6 +47,7 @@ from meshnode.node.http_setup import NodeHttp
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.quorum_diagnosis import lost_quorum
 from meshnode.optimisation.optimizer import optimize
+from meshnode.optimisation.promotion import Programs
 from meshnode.optimisation.search_space import by_name, domains
 from meshnode.programs.app import check_app
 from meshnode.programs.state_validation import check_values
@@ -103,6 +104,7 @@ class Node:
         self._admission = Admission(self.node_id, self.name)
         self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
+        self.programs = Programs(self.mesh, lambda: self.app, self._task_timeout)  # promotion and single calls
         self.active_evaluations = ActiveEvaluations()
         self._failed_writes = failed_writes.FailedWrites()
         self._parts: NodeComponents | None = None

@@ -224,6 +224,7 @@ class TaskService:
             session=message.session,
             variables=message.variables,
             depth=message.depth,
+            user=message.user,
             accounted=message.accounted,
             trace=None if span is None else {"trace": span.trace, "span": span.id},
         )

@@ -138,7 +138,7 @@ class AccessControl:
             return principal
         if principal is None:
             raise Refused("unauthorized", _requirement(access))
-        if not (principal.is_admin if access == "admin" else principal.can_read):
+        if not principal.has_access(access):
             code = "unauthorized" if principal.personal is None or principal.is_session else "forbidden"
             raise CredentialError(code, f"this credential has no such access; {_requirement(access)}", principal.actor)
         return principal
@@ -240,7 +240,8 @@ class AccessControl:
 
 
 def _requirement(access: Access) -> str:
-    alternative = "" if access == "admin" else " or a personal key with read access"
+    alternatives = {"admin": "", "program": " or an API key that may use all models"}
+    alternative = alternatives.get(access, " or a personal key with read access")
     return f"this request needs `Authorization: Bearer TOKEN` with the node token{alternative}"
 
 

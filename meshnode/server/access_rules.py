@@ -13,8 +13,9 @@ from starlette.routing import BaseRoute, Match, Route
 from starlette.types import Scope
 
 #: public: anyone. read: anyone if `http_read` is open, otherwise a credential with read access.
-#: session: always a credential with read access. admin: the node token.
-Access: TypeAlias = Literal["public", "read", "session", "admin"]
+#: session: always a credential with read access. program: the node token or an API key.
+#: admin: the node token.
+Access: TypeAlias = Literal["public", "read", "session", "program", "admin"]
 
 SAFE_METHODS = frozenset({"GET", "HEAD"})
 

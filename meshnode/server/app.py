@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -27,6 +27,7 @@ from meshnode.core.text.redaction import hide_secrets
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
 from meshnode.server.access_control import AccessControl, GatewayApp
 from meshnode.server.access_rules import AccessRoute
+from meshnode.server.cancellation import Cancellable
 from meshnode.server.credentials import Credentials
 from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.health import why_not_ready
@@ -44,6 +45,7 @@ from meshnode.server.routes.evaluate import EvaluateEndpoint
 from meshnode.server.routes.gossip import GossipRoutes
 from meshnode.server.routes.models import ModelRoutes
 from meshnode.server.routes.programs import ProgramRoutes
+from meshnode.server.routes.promotions import PromotionRoutes
 from meshnode.server.routes.raft import RaftRoutes
 from meshnode.server.routes.reload import ReloadEndpoint
 from meshnode.server.routes.security import SecurityRoutes
@@ -95,10 +97,11 @@ def build(
             *GossipRoutes(node).routes(),
             Route("/status", routes.status),
             *ProgramRoutes(node).routes(),
+            *PromotionRoutes(node).routes(),
             Route("/tools", routes.tools),
             Route("/config", routes.config),
             Route("/metrics", routes.metrics),
-            Route("/call", _Cancellable(routes.call), methods=["POST"]),
+            Route("/call", Cancellable(routes.call), methods=["POST"]),
             Route("/evaluate", EvaluateEndpoint(node), methods=["POST"]),
             Route("/leave", routes.leave, methods=["POST"]),
             *ReloadEndpoint(node).routes(),
@@ -235,44 +238,6 @@ class _ShutdownErrors:
             if not isinstance(failure, MeshError):
                 failure = OutcomeUnknown("this node stopped; check whether the request took effect before retrying")
             await mesh_error_response(failure)(scope, receive, send)
-
-
-class _Cancellable:
-    """An endpoint that is cancelled if the client disconnects before the response."""
-
-    def __init__(self, endpoint: Callable[[Request], Awaitable[Response]]) -> None:
-        self._endpoint = endpoint
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Run the endpoint until it responds or the client disconnects."""
-        body_read = asyncio.Event()
-
-        async def receive_and_note() -> Any:
-            message = await receive()
-            if message["type"] == "http.request" and not message.get("more_body", False):
-                body_read.set()
-            return message
-
-        async def disconnected() -> None:
-            await body_read.wait()
-            while (await receive())["type"] != "http.disconnect":
-                pass
-
-        loop = asyncio.get_running_loop()
-        work = loop.create_task(self._work(Request(scope, receive_and_note)))
-        watcher = loop.create_task(disconnected())
-        try:
-            await asyncio.wait([work, watcher], return_when=asyncio.FIRST_COMPLETED)
-            if work.done():
-                response = await work
-                await response(scope, receive, send)
-        finally:
-            work.cancel()
-            watcher.cancel()
-            await asyncio.wait([work, watcher])
-
-    async def _work(self, request: Request) -> Response:
-        return await self._endpoint(request)
 
 
 async def _on_mesh_error(_: Request, error: Any) -> Response:

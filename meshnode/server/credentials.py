@@ -16,19 +16,30 @@ from typing import NamedTuple
 from starlette.requests import cookie_parser
 
 from consensus.machines.api_keys import ApiKey
+from meshnode.server.access_rules import Access
 from meshnode.server.gateway.authentication import GatewayKeys, bearer_of, has_credential
 
 SESSION_LIFETIME_S = 12 * 3600
 
 
 class Principal(NamedTuple):
-    """An authenticated sender, available to routes as `request.user`. actor: its name in the audit log."""
+    """An authenticated sender, available to routes as `request.user`. actor: its name in the audit log.
+
+    user: who pays for the model requests that it causes.
+    """
 
     actor: str
     can_read: bool = False
     is_admin: bool = False
     personal: ApiKey | None = None
     is_session: bool = False
+    user: str = ""
+
+    def has_access(self, access: Access) -> bool:
+        """Whether the sender may use a route of this level."""
+        if access == "program":  # a program can use any model, so a key that is limited to some may not call it
+            return not self.is_session and (self.personal is None or not self.personal.models)
+        return self.is_admin if access == "admin" else self.can_read
 
 
 def session_cookie_name(host: bytes) -> str:
@@ -52,7 +63,9 @@ class Credentials:
         if has_credential(headers):
             holder = self.keys.authenticate(headers)
             key = holder.personal
-            return Principal(holder.actor, can_read=key is not None and key.can_read, personal=key)
+            return Principal(
+                holder.actor, can_read=key is not None and key.can_read, personal=key, user=holder.origin.user
+            )
         cookies = cookie_parser(headers.get(b"cookie", b"").decode("latin-1"))
         cookie = cookies.get(session_cookie_name(headers.get(b"host", b"")))
         return self._from_session(cookie) if cookie else None

@@ -13,6 +13,7 @@ from meshnode.state.variables import Variables
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.models.service import Models
+    from meshnode.optimisation.promotion import Programs
     from meshnode.server.gateway.api_key import SharedKey
 
 
@@ -95,6 +96,11 @@ class ServedNode(Protocol):
     @property
     def detached(self) -> DetachedRuns:
         """The mesh's detached runs."""
+        ...
+
+    @property
+    def programs(self) -> Programs:
+        """The mesh's programs and their promoted states."""
         ...
 
     @property

@@ -37,4 +37,4 @@ class StaleHeader:
     def _freshness_for(self, path: str) -> Freshness | None:
         if path.startswith(("/variables", "/evaluate", "/demos")):
             return self._node.variables.state.freshness
-        return self._node.mesh.state.freshness if path == "/models/limits" else None
+        return self._node.mesh.state.freshness if path == "/models/limits" or path.startswith("/programs/") else None

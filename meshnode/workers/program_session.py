@@ -25,10 +25,11 @@ class ProgramSession:
     """The context of one program run.
 
     id: the session or ecosystem call, or "". caller: the requesting node. attempt: starts at 1. variables: a read-only
-    snapshot from the start of the run. tools: callable as functions.
+    snapshot from the start of the run. tools: callable as functions. user: the owner of the API key that
+    called the program, or "".
     """
 
-    __slots__ = ("_mark", "_roles", "attempt", "caller", "id", "program", "run", "tools", "variables")
+    __slots__ = ("_mark", "_roles", "attempt", "caller", "id", "program", "run", "tools", "user", "variables")
 
     def __init__(
         self,
@@ -40,6 +41,7 @@ class ProgramSession:
         program: str = "",
         run: str = "",
         mark: str = "",
+        user: str = "",
     ) -> None:
         self.id = id
         self.caller = caller
@@ -49,6 +51,7 @@ class ProgramSession:
         self.program = program
         self.run = run or id
         self._mark = mark
+        self.user = user
         self._roles: Roles | None = None
 
     @property
@@ -75,7 +78,9 @@ class ProgramSession:
 
         around = log_context.get()
         trace = traceparent(around["trace"], around["span"]) if "span" in around else ""
-        return Origin(node=self.caller, program=self.program, run=self.run, trace=trace, mark=self._mark)
+        return Origin(
+            node=self.caller, user=self.user, program=self.program, run=self.run, trace=trace, mark=self._mark
+        )
 
 
 class Tools:

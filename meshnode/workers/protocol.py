@@ -27,7 +27,7 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     defaults to the inputs. timeout_s: measured from the start in the worker. attempt: counted mesh-wide from 1. id: the
     caller's id, for logs. variables: packed session variables, which override pushed ones. depth: tool call nesting.
     trace: log context. accounted: report usage and steps. mark: tags the run's model requests
-    (`meshnode.programs.tasks.abandoned`).
+    (`meshnode.programs.tasks.abandoned`). user: who pays for them.
     """
 
     program: str
@@ -45,6 +45,7 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     trace: dict[str, str] | None = None
     accounted: bool = False
     mark: str = ""
+    user: str = ""
 
 
 # To a worker.

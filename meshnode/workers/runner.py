@@ -469,10 +469,9 @@ class Runner:
         if program.variables:
             variables = MappingProxyType({**variables, **program.variables})
         tools = Tools(partial(self._request_tool, running))
-        session = ProgramSession(
-            task.session, task.caller, task.attempt, guarded(variables), tools, task.program, task.id, task.mark
-        )
-        running_here.set((session.program, session.run, task.mark))
+        names = task.program, task.id or task.session, task.mark, task.user
+        session = ProgramSession(task.session, task.caller, task.attempt, guarded(variables), tools, *names)
+        running_here.set(names)
         _propagate_depth(running)
         return session
 

@@ -22,6 +22,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     session, variables: the calling session and its packed variables.
     depth: the nesting depth of tool calls; see `meshnode.core.task_context`.
     after: the log position of the caller's last write, which the program must observe.
+    user: who pays for the program's model requests.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
     (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
@@ -43,3 +44,4 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     variables: bytes | None = None
     depth: int = 0
     after: int = 0
+    user: str = ""

@@ -22,7 +22,7 @@ from meshnode.optimisation.demos.progress import plain
 from meshnode.optimisation.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import json_response, to_json
+from meshnode.server.responses import error_body, json_response, to_json
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 REQUEST_TIMEOUT_S = 5.0
@@ -87,4 +87,4 @@ async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
             if step.chosen is not None:
                 yield to_json({"result": msgspec.to_builtins(step.chosen)}) + b"\n"
     except MeshError as error:
-        yield to_json({"error": {"code": error.code, "message": str(error)}}) + b"\n"
+        yield to_json(error_body(error.code, str(error))) + b"\n"

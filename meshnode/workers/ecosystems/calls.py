@@ -212,6 +212,7 @@ class EcosystemCalls:
             state=to_json(own) if (own := state_of(state, role)) else None,
             metric=task.metric if outermost else None,
             depth=task.depth,
+            user=task.user,
         )
         try:
             with within(self._spans, f"role {record.role}"):

@@ -30,6 +30,7 @@ class RunRole(Request[TaskReply], array_like=True, frozen=True):
     state: bytes | None = None
     metric: str | None = None
     depth: int = 0
+    user: str = ""
 
 
 class RoleReply(msgspec.Struct, array_like=True, frozen=True):

@@ -50,7 +50,7 @@ def insists_by_http() -> Callable[..., Any]:
     """Like `insists`, but through the gateway, as DSPy programs do."""
 
     def ask(inputs: dict[str, Any]) -> dict[str, Any]:
-        reach, (program, run, mark) = worker_gateway_address(), running_here.get() or ("", "", "")
+        reach, (program, run, mark, _) = worker_gateway_address(), running_here.get() or ("",) * 4
         key = reach.key_for(program=program, run=run, mark=mark)
         for number in range(100):
             messages = [{"role": "user", "content": f"{inputs['question']}, {number}"}]

@@ -23,7 +23,7 @@ RULES = {
     ("public", "GET"): "/healthz /readyz " + " ".join(_FILES),
     ("read", "GET"): """
         /advice /app /config /demos /ecosystems /events /health /members /metrics /programs /security /sign-in
-        /status /tap /tools
+        /status /tap /tools /programs/{name}
         /models /models/limits /models/spent
         /variables /variables/{name} /variables/{name}/history /variables/{name}/watch
         /data/runs /data/runs/{run} /data/runs/{run}/beside/{other} /data/runs/{run}/rows /data/runs/{run}/scores
@@ -31,11 +31,13 @@ RULES = {
         /detached-runs /detached-runs/{run} /detached-runs/{run}/result
     """,
     ("session", "POST"): "/sign-in /sign-out",
+    ("program", "POST"): "/programs/{name}",
     ("admin", "GET"): "/models/keys",
     ("admin", "POST"): """
         /advice /app/push /app/rollback /call /demos /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
         /detached-runs /detached-runs/{run}/{action}
+        /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
         /security/reload /security/revoke /variables/{name}
     """,
     ("models", "GET"): "/v1/models /v1/models/{name}",
@@ -49,6 +51,7 @@ VALID = READERS | {"shared", "internal", "personal"}
 ALLOWED = {
     "read": READERS,
     "session": READERS,
+    "program": {"token", "shared", "internal", "personal", "reader"},
     "admin": {"token"},
     "models": {"shared", "internal", "personal", "reader"},
 }

@@ -52,7 +52,7 @@ def in_a_task() -> Any:
     return asyncio.run(asyncio.wait_for(asyncio.to_thread(whose), 10))
 
 
-def as_a_worker_does(names: tuple[str, str, str], work: Callable[[], Any]) -> Any:
+def as_a_worker_does(names: tuple[str, str, str, str], work: Callable[[], Any]) -> Any:
     def run() -> Any:
         running_here.set(names)
         with dspy.context(**{SETTING: running_here.get()}):
@@ -63,13 +63,13 @@ def as_a_worker_does(names: tuple[str, str, str], work: Callable[[], Any]) -> An
 
 @pytest.mark.parametrize("way", [whose, in_threads_of_dspy, in_a_thread, in_a_task])
 def test_program_is_attributed_from_any_thread_or_task(way: Callable[[], Any]) -> None:
-    assert as_a_worker_does(("qa", "r1", ""), Asks(way)) == {"program": "qa", "run": "r1"}
+    assert as_a_worker_does(("qa", "r1", "", ""), Asks(way)) == {"program": "qa", "run": "r1"}
     assert whose() == {}, "it is over"
 
 
 def test_concurrent_programs_attribute_dspy_threads_exactly_and_others_by_common_fields() -> None:
     def beside(way: Callable[[], Any]) -> Any:
-        return as_a_worker_does(("other", "r1", ""), lambda: as_a_worker_does(("qa", "r1", ""), way))
+        return as_a_worker_does(("other", "r1", "", ""), lambda: as_a_worker_does(("qa", "r1", "", ""), way))
 
     assert beside(in_threads_of_dspy) == {"program": "qa", "run": "r1"}
     assert beside(in_a_thread) == {"run": "r1"}
