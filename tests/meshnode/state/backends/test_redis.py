@@ -43,6 +43,14 @@ async def connect(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Open]:
         await state.close()
 
 
+async def set_until_decided(variables, value):
+    """Write "n" to a server that cannot accept it. A timeout that expires during an attempt decides nothing."""
+    for timeout_s in (0.2, 0.5, 1, 2, 4):
+        with contextlib.suppress(meshnode.OutcomeUnknown):
+            return await variables.set("n", value, timeout_s=timeout_s)
+    raise AssertionError("the outcome stayed unknown")
+
+
 async def test_no_write_and_no_change_is_lost_when_redis_is_killed(own_redis: RedisServer, connect: Open) -> None:
     writer, reader = await connect(own_redis.url, "writer"), await connect(own_redis.url, "reader")
     await writer.register("n", int, 0)
@@ -154,7 +162,7 @@ async def test_a_link_that_breaks_loses_nothing(redis_server: RedisServer, conne
         for value in range(1, 50):
             await near.set("n", value)
         with pytest.raises(meshnode.NoLeader, match="it can't be reached; is it running"):
-            await away.set("n", -1, timeout_s=0.2)
+            await set_until_decided(away, -1)
         relay.mend()
         await away.get("n", consistency="linearizable")
         assert [change.value for change in watch.take()] == list(range(1, 50))
@@ -209,7 +217,7 @@ async def test_a_replica_is_refused_until_it_is_the_primary(
             await old.execute_command("REPLICAOF", "127.0.0.1", str(replica.port))
         assert await (await connect(replica.url)).cas("n", 7, 8)
         with pytest.raises(meshnode.NoLeader, match=says):
-            await former.set("n", 9, timeout_s=1.0)
+            await set_until_decided(former, 9)
     finally:
         replica.stop()
 
