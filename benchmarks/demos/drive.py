@@ -31,7 +31,8 @@ from meshnode.optimisation.demos.journal import SignedMessageLog
 from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.result import selection_of
 from meshnode.optimisation.demos.round_spec import RoundSpec
-from meshnode.optimisation.demos.validator import Said, Validator
+from meshnode.optimisation.demos.validator import Validator
+from meshnode.optimisation.demos.vote_message import VoteMessage
 from tests.meshnode.instant_state import InstantState
 
 DEADLINE_S = 3600.0  # never reached, so results do not depend on machine speed
@@ -73,7 +74,7 @@ class ValidatorMeshStub:
         prediction, score = _answer(message.state or b"{}", message.example)
         return TaskReply(prediction, score if message.metric is not None else None)
 
-    async def cast(self, peer: str, message: Said) -> None:
+    async def cast(self, peer: str, message: VoteMessage) -> None:
         """Deliver a vote message directly."""
         self.everyone[peer].hear(self.me.node_id, message.raw)
 

@@ -42,7 +42,8 @@ from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal
 from examples.docstrings import Example
 from meshnode.core.node_identity import verify
 from meshnode.optimisation.demos.trace import trace_of
-from meshnode.optimisation.demos.validator import TICK_S, TIMING, Said
+from meshnode.optimisation.demos.validator import TICK_S, TIMING
+from meshnode.optimisation.demos.vote_message import VoteMessage
 from tests.simulation.network import Clock, Faults, Network
 
 SIZES = (4, 7, 31, 100)
@@ -177,7 +178,7 @@ def vote(state: RoundState, keys: dict[str, Ed25519PrivateKey], delay_s: float) 
     def size_of(message: Message) -> int:
         if id(message) not in sizes:
             kept.append(message)
-            sizes[id(message)] = len(msgspec.msgpack.encode(Said(state.id, msgspec.msgpack.encode(message))))
+            sizes[id(message)] = len(msgspec.msgpack.encode(VoteMessage(state.id, msgspec.msgpack.encode(message))))
         return sizes[id(message)]
 
     def timed(name: str, act: Callable[[], list[Effect]]) -> None:
