@@ -52,13 +52,20 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
 @node_option
 @json_option
 def status(node: str | None, as_json: bool) -> None:
-    """Show a node's status: mesh, leader, log, channels."""
+    """Show a node's status: mesh, leader, voters, log, channels."""
     found = _get(node, "/status")
     if as_json:
         print_json(found)
         return
     names = {one["node_id"]: one["name"] for one in _get(node, "/members")}
-    print_pairs({name: _named(name, value, names) for name, value in found.items() if name != "channels"})
+    print_pairs(
+        {name: _named(name, value, names) for name, value in found.items() if name not in ("channels", "votes")}
+    )
+    if votes := found.get("votes"):
+        print_table(
+            ("node", "votes", "reason"),
+            ((one["name"], "yes" if one["votes"] else "no", one["reason"]) for one in votes),
+        )
     channels = found.get("channels") or {}
     counted = ("sent", "received", "in_flight", "queued", "dropped", "links")
     print_table(

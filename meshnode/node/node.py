@@ -45,7 +45,6 @@ from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.member_directory import MemberDirectory
-from meshnode.node.quorum_diagnosis import lost_quorum
 from meshnode.optimisation.optimizer import optimize
 from meshnode.optimisation.promotion import Programs
 from meshnode.optimisation.search_space import by_name, domains
@@ -55,6 +54,7 @@ from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
+from meshnode.state.replication.voter_report import describe_votes
 from meshnode.workers.deploy.initial_app import load_accepted
 
 if TYPE_CHECKING:
@@ -283,6 +283,7 @@ class Node:
             "applied_index": state.applied_index,
             "voters": list(state.voters),
             "learners": list(state.learners),
+            **describe_votes(self.members(), state.voters, self.config.voters, self.mesh.state.machine.format),
             "release": self.mesh.me.release,
             "format": self.mesh.state.machine.format,
             "outdated": [each for each in (*state.voters, *state.learners) if self._is_outdated(each)],
@@ -312,8 +313,8 @@ class Node:
         status = self.status()
         state = state_health(status)
         state["storage"] = write_health(state["storage"], self._failed_writes.reasons(), self.config.data_dir)
-        if (problem := lost_quorum(status, self.directory.get)) is not None:
-            state["consensus"].setdefault("problem", problem)
+        if (problem := self._running().replication.missing_voters()) is not None:
+            state["consensus"].setdefault("problem", f"no leader: {problem}")
         return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
 
     def progress(self) -> list[dict[str, Any]]:

@@ -4,6 +4,8 @@
     replica             drives the core: batches proposals, serves reads, applies entries
     store               Raft storage, on disk or in memory (a node without a data directory never reuses its identity)
     voter_policy        chooses voters and learners; `voter_manager` applies the choice
+    steadiness          ranks hosts for that choice; `voter_report` explains it
+    quorum_diagnosis    names the voters that a leaderless mesh waits for
     replica_status      detects that this replica was replaced while offline
     change_feed         serves committed entries to nodes without a log; `feed_follower` consumes them
     write_submission    sends writes to the leader, with batching and retries

@@ -16,7 +16,7 @@ import msgspec
 
 from consensus.machines.composite import Machine
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.state.replication.messages import CommandRun, FeedPart, FollowerPosition
+from meshnode.state.replication.messages import CommandRun, FeedPart, FollowerPosition, Replicas
 
 RETAINED_ENTRIES = 20_000  # entries
 RETAINED_BYTES = 8 << 20
@@ -54,6 +54,7 @@ class ChangeFeed:
         self._leader = leader
         #: False on clients, which have no followers and so buffer nothing.
         self.is_followed = True
+        self.replicas: Callable[[], Replicas | None] = lambda: None
         self._recent: deque[CommandRun] = deque()
         self._buffered = self._buffered_bytes = self._newest_bytes = 0  # last: size of the newest group
         # Commands after this index are all in `_recent`.
@@ -145,6 +146,7 @@ class ChangeFeed:
         self._wakeups.add(wakeup)
         progress = self._followers[follower] = _Follower()
         sent_leader: str | None = None
+        sent_replicas: Replicas | None = None
         clock, sent_at = asyncio.get_running_loop().time, -math.inf
         try:
             while True:
@@ -155,6 +157,9 @@ class ChangeFeed:
                     index, sent_leader = self.applied_index, leader
                     for part in _parts(self._machine.snapshot(reads=reads), index, leader):
                         yield part
+                elif self.replicas() is not sent_replicas:
+                    sent_replicas = self.replicas()
+                    yield FeedPart(index, leader, replicas=sent_replicas)
                 elif self.applied_index > index or leader != sent_leader:
                     is_ahead = clock() - progress.reported_at < 2 * OWN_PAUSE_S
                     pause = sent_at + (OWN_PAUSE_S if is_ahead else PAUSE_S) - clock()

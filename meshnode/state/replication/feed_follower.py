@@ -23,7 +23,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.state.replication.change_feed import BEAT_S, OWN_PAUSE_S
-from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, FollowerPosition
+from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, FollowerPosition, Replicas
 
 log = structlog.get_logger("meshnode.following")
 
@@ -61,6 +61,7 @@ class FeedFollower:
     `Replica`. on_leader_hint(leader): the source reported its leader. lost(source): the source failed.
     send_one_way(source, bytes): send a `FollowerPosition`.
     caught_up(): the machine now holds all of a source's known state.
+    on_replicas(replicas): the source reported its configuration.
     """
 
     def __init__(
@@ -76,7 +77,9 @@ class FeedFollower:
         lost: Callable[[str], None],
         send_one_way: Callable[[str, bytes], object],
         caught_up: Callable[[], None] = lambda: None,
+        on_replicas: Callable[[Replicas], None] = lambda _: None,
     ) -> None:
+        self._on_replicas = on_replicas
         self._caught_up = caught_up
         self._mesh = mesh
         self._lost = lost
@@ -235,7 +238,9 @@ class FeedFollower:
                     self._on_leader(part.leader)
                 elif stream.last_contact_at - led_at > LEADERLESS_S:
                     raise Unreachable(f"{stream.source} has no leader")
-                if part.snapshot or part.done:
+                if part.replicas is not None:
+                    self._on_replicas(part.replicas)
+                elif part.snapshot or part.done:
                     chunks.append(part.snapshot)
                     if part.done:
                         self._restore(part.applied_index, chunks)

@@ -71,6 +71,14 @@ class Submitted(msgspec.Struct, array_like=True, frozen=True):
     fault: Fault | None = None
 
 
+class Replicas(msgspec.Struct, array_like=True, frozen=True):
+    """The voters and learners of the configuration at a log index."""
+
+    index: int = 0
+    voters: tuple[str, ...] = ()
+    learners: tuple[str, ...] = ()
+
+
 class RaftView(msgspec.Struct, array_like=True, frozen=True):
     """A node's view of Raft: the leader, term, progress, voters and learners."""
 
@@ -80,6 +88,7 @@ class RaftView(msgspec.Struct, array_like=True, frozen=True):
     applied_index: int
     voters: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
+    configuration_index: int = 0  # 0 from older releases
 
 
 class LocateLeader(Request[RaftView], array_like=True, frozen=True):
@@ -115,6 +124,7 @@ class FeedPart(msgspec.Struct, array_like=True, frozen=True):
     done: bool = False
     stretches: list[CommandRun] = []
     is_complete: bool = False
+    replicas: Replicas | None = None  # sent at the start of a stream, and when they change
 
 
 class Follow(Request[FeedPart], array_like=True, frozen=True):

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 
 from channels.rng import chance
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
-from meshnode.state.replication.messages import LocateLeader, RaftView
+from meshnode.state.replication.messages import LocateLeader, RaftView, Replicas
+from meshnode.state.replication.quorum_diagnosis import QuorumDiagnosis
 
 AVOID_S = 10.0
 MAX_LOOKUPS = 4  # peers queried per lookup, one at a time
@@ -25,13 +27,20 @@ class ReplicaDirectory:
     """
 
     def __init__(
-        self, mesh: Mesh, *, on_leader_hint: Callable[[str | None], None], is_linked: Callable[[str], bool]
+        self,
+        mesh: Mesh,
+        *,
+        on_leader_hint: Callable[[str | None], None],
+        is_linked: Callable[[str], bool],
+        data_dir: Path | None = None,
     ) -> None:
         self._mesh = mesh
         self._on_leader = on_leader_hint
         self._is_linked = is_linked
         self._avoided: dict[str, float] = {}  # node id -> end of its cooldown
-        self.known: frozenset[str] = frozenset()
+        self.known: frozenset[str] = frozenset()  # the sources to try first; cleared when they fail
+        self.replicas = Replicas()  # the newest configuration seen
+        self._diagnosis = QuorumDiagnosis(mesh.members, data_dir)
 
     def others(self) -> list[str]:
         """Return the other live nodes, shuffled to balance load, with suspects last."""
@@ -82,9 +91,22 @@ class ReplicaDirectory:
     def learn(self, located: RaftView) -> None:
         """Record the replicas and leader that a peer reported."""
         if located.voters:
+            reported = Replicas(located.configuration_index, located.voters, located.learners)
+            self.record(reported, is_current=located.leader is not None and not reported.index)
             self.known = frozenset(located.voters + located.learners)
         if located.leader is not None:
             self._on_leader(located.leader)
+
+    def record(self, replicas: Replicas, *, is_current: bool = False) -> None:
+        """Record a configuration, unless a newer one is known. is_current: record it in any case."""
+        if replicas.voters and (is_current or replicas.index >= self.replicas.index):
+            if replicas != self.replicas:  # the change feed compares by identity
+                self.replicas = replicas
+            self._diagnosis.remember(replicas.voters + replicas.learners)
+
+    def missing_voters(self) -> str | None:
+        """Say which nodes a leaderless mesh waits for; None if a majority of the voters is alive."""
+        return self._diagnosis.explain(self.replicas.voters)
 
     def _avoided_until(self, node: str, now: float) -> float:
         until = self._avoided.get(node, 0.0)

@@ -47,6 +47,7 @@ from meshnode.state.replication.messages import (
     Proposed,
     RaftAdminRequest,
     RaftView,
+    Replicas,
     Retire,
     SendOneWay,
     Submit,
@@ -74,6 +75,10 @@ READ_TRY_S = 2.0
 
 async def _no_wait() -> None:
     """Complete immediately."""
+
+
+def _replicas_of(replica: Replica) -> Replicas:
+    return Replicas(replica.core.state.history.index, replica.configuration.voters, replica.configuration.learners)
 
 
 class Replication:
@@ -107,9 +112,12 @@ class Replication:
         self._voter_manager: VoterManager | None = None
         self._replacement: ReplacementDetector | None = None
         self._leader_hint: str | None = None
-        self._directory = ReplicaDirectory(mesh, on_leader_hint=self._on_leader_hint, is_linked=is_linked)
+        self._directory = ReplicaDirectory(
+            mesh, on_leader_hint=self._on_leader_hint, is_linked=is_linked, data_dir=data_dir
+        )
         self._follower: FeedFollower | None = None
         self._feed = ChangeFeed(self.machine, lambda: self.leader, lambda: self.freshness.is_known)
+        self._feed.replicas = lambda: self._directory.replicas
         self._listeners = ChangeListeners(self.machine)
         self._supervisor = Supervisor(lambda name, error: fail(RuntimeError(f"{name}: {error!r}")))
         self._submission: WriteSubmitter[Command, Result] = WriteSubmitter(
@@ -122,6 +130,7 @@ class Replication:
             send_one_way=send,
             applied=self._on_own_applied,
         )
+        self._submission.outage = self._outage
         self._read_requests = ReadIndexRequests(send)
         self._barriers = ReadBarriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
         self.freshness = Freshness(self.follow, self._outage)
@@ -171,6 +180,7 @@ class Replication:
             self._hints = HintWriter(self._replica, store, self.freshness)
             self._supervisor.start("commit hint", self._hints.run)
         self._feed.reset()
+        self._directory.record(_replicas_of(self._replica))
         await self._replica.start()
         self._listeners.notify([])  # recovered entries are never applied again, so nothing else reports them
         self._voter_manager = VoterManager(self._mesh, self._replica, self._target)
@@ -195,6 +205,7 @@ class Replication:
                 lost=self._directory.avoid,
                 send_one_way=lambda source, raw: self._send(source, REACHED, raw),
                 caught_up=self.freshness.mark_known,
+                on_replicas=partial(self._directory.record, is_current=True),
             )
             self._supervisor.start("following", self._follower.run)
             self.freshness.start_grace_period()
@@ -205,8 +216,7 @@ class Replication:
     async def retire(self) -> None:
         """Hand over leadership and leave the Raft configuration before shutdown, if other nodes are available."""
         replica, manager, me = self._replica, self._voter_manager, self._mesh.me.node_id
-        others = any(m.state == "alive" and m.role == "node" and m.node_id != me for m in self._mesh.members())
-        if replica is None or manager is None or me not in replica.configuration.members or not others:
+        if replica is None or manager is None or me not in replica.configuration.members or not manager.can_retire():
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RETIRE_S):
@@ -242,16 +252,17 @@ class Replication:
 
     def status(self) -> RaftView:
         """Return this node's view of the leader, replicas and log progress."""
-        replica = self._replica
-        if replica is None:
-            return RaftView(self.leader, 0, 0, self._feed.applied_index)
-        now, core = replica.configuration, replica.core
-        applied_index = self._feed.applied_index
-        if not self._is_member:
-            # The local log is outdated, so list the replicas that peers reported.
-            return RaftView(self.leader, core.term, applied_index, applied_index, tuple(sorted(self._directory.known)))
-        commit_index = max(core.commit_index, applied_index)  # the core does not know of replayed entries
-        return RaftView(self.leader, core.term, commit_index, applied_index, now.voters, now.learners)
+        replica, applied_index, known = self._replica, self._feed.applied_index, self._directory.replicas
+        term, commit_index = (0, 0) if replica is None else (replica.core.term, applied_index)
+        if replica is not None and self._is_member:
+            commit_index = max(replica.core.commit_index, applied_index)  # the core does not know of replayed entries
+            known = _replicas_of(replica)
+        leader = self.leader if self._has_leader else None
+        return RaftView(leader, term, commit_index, applied_index, known.voters, known.learners, known.index)
+
+    def missing_voters(self) -> str | None:
+        """Say which nodes the mesh waits for, or return None if it has a leader or can elect one."""
+        return None if self._has_leader else self._directory.missing_voters()
 
     def statistics(self) -> dict[str, Any]:
         """This node's proposals, and the log's counters if it runs a core."""
@@ -404,9 +415,13 @@ class Replication:
             return False
         return self._mesh.me.node_id in self._replica.configuration.members
 
-    def _outage(self) -> str | None:
+    @property
+    def _has_leader(self) -> bool:
         is_cut_off = not self._is_member and self._follower is not None and self._follower.is_cut_off
-        return "no leader is reachable" if self.leader is None or is_cut_off else None
+        return self.leader is not None and not is_cut_off
+
+    def _outage(self) -> str | None:
+        return None if self._has_leader else ": ".join(filter(None, ("no leader is reachable", self.missing_voters())))
 
     async def _propose_here(self, entries: list[bytes]) -> Proposed:
         if self._replica is None or not self._replica.leads or not entries:
@@ -511,6 +526,8 @@ class Replication:
             self._replacement.changed()
         if self._voter_manager is not None:
             self._voter_manager.changed()
+        if replica is not None:
+            self._directory.record(_replicas_of(replica), is_current=self._is_member)
         if replica is not None and replica.core.leader is not None:
             self._leader_hint = replica.core.leader
         self._submission.leader_changed()

@@ -11,6 +11,8 @@ The weights add up, so that the worst trait decides.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from meshnode.mesh import Member
 
 STEADY = 0
@@ -36,6 +38,11 @@ def rank(member: Member) -> int | None:
     if member.voter is None:
         return None
     return STEADY if member.voter == "always" else sum(traits(member).values())
+
+
+def best_rank(ranks: Iterable[int | None]) -> int:
+    """Return the rank that a node needs in order to vote, given the ranks of the available replicas."""
+    return min((one for one in ranks if one is not None and one != NEVER), default=NEVER - 1)
 
 
 def can_take_over(successor: Member, leaver: Member) -> bool:

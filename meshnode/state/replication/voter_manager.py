@@ -15,6 +15,7 @@ from consensus.raft.configuration import Configuration
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import MemberChange, Mesh
 from meshnode.state.replication.replica import Replica
+from meshnode.state.replication.steadiness import best_rank, can_take_over, rank
 from meshnode.state.replication.voter_policy import next_configuration
 
 log = structlog.get_logger("meshnode.placing")
@@ -25,6 +26,7 @@ DEAD_AFTER_S = 10.0
 STEER_S = 3.0
 # Maximum lag, in entries, that counts as caught up: roughly the writes made during one replication delay.
 CAUGHT_UP_LAG = 512
+SILENT_TICKS = 50  # a replica that has missed five heartbeats may be asleep
 
 
 class VoterManager:
@@ -36,6 +38,7 @@ class VoterManager:
         self._target = target
         self._leaving: dict[str, int] = {}  # node id -> leaving incarnation; a later one has rejoined
         self._dead_since: dict[str, float] = {}
+        self._retiring_since = 0  # the core's tick at which this leader began to leave
         self._agreed = formats.FIRST  # newest format that all replicas supported under this leader
         self._wakeup = asyncio.Event()  # a member or the leader changed
         replica.supported_format = self.supported_format
@@ -80,9 +83,22 @@ class VoterManager:
             or self.supported_format() > replica.machine.format
         )
 
+    def can_retire(self) -> bool:
+        """Return whether this node should leave the configuration before it stops."""
+        me = self._mesh.me
+        others = [m for m in self._mesh.members() if m.state == "alive" and m.node_id != me.node_id]
+        voters = self._replica.configuration.voters
+        if any(m.node_id in voters or can_take_over(m, me) for m in others):
+            return True
+        if me.node_id in voters and any(m.role == "node" for m in others):
+            log.warning("no other node is steady enough to take this node's vote; writes stop until it is back")
+        return False
+
     async def remove_node(self, node: str) -> bool:
         """Remove a node from the configuration. Return False if leadership is lost first."""
         replica = self._replica
+        if node == self._mesh.me.node_id:
+            self._retiring_since = replica.core.state.now + 1
         while True:
             # Refresh the incarnation, since a leaving node may still refute a suspicion.
             self._leaving[node] = max((m.incarnation for m in self._mesh.members() if m.node_id == node), default=0)
@@ -104,6 +120,7 @@ class VoterManager:
                 case "add":
                     if node not in self._eligible():
                         raise InvalidInput(f"{node} cannot vote: it is not a live node, or its release is too old")
+                    self._check_steadiness(node)
                     if node not in now.members:
                         if len(now.members) >= self._target:
                             raise InvalidInput(
@@ -117,6 +134,12 @@ class VoterManager:
                     await self.remove_node(node)
         except Refused as error:
             raise InvalidInput(str(error)) from None
+
+    def _check_steadiness(self, node: str) -> None:
+        """Raise InvalidInput if the policy would not let a live node vote."""
+        ranks = {m.node_id: rank(m) for m in self._mesh.members() if m.state == "alive"}
+        if (own := ranks[node]) is not None and own > best_rank(ranks.values()):
+            raise InvalidInput(f"{node} would not vote, as `meshnode status` explains; start it with --voter always")
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         try:
@@ -170,20 +193,25 @@ class VoterManager:
             if peer.life is not None and peer.match_index >= last - CAUGHT_UP_LAG
         }
         leaving = self._leaving.keys() | {m.node_id for m in members if m.state == "left"}
-        if me.role == "client" and living & level - leaving:
-            leaving |= {me.node_id}  # a founding client leads only until a node can take over
+        # A successor must respond after the leader began to leave: it may have gone to sleep a moment ago.
+        recent = max(state.now - SILENT_TICKS, self._retiring_since)
+        silent = {node for node, peer in progress.items() if peer.life is None or peer.contact_at < recent}
         wanted = next_configuration(
             replica.configuration,
             me=me.node_id,
+            members={member.node_id: member for member in members},
             living=living,
             dead={node for node, since in self._dead_since.items() if now - since > DEAD_AFTER_S},
             leaving=leaving,
             level=level,
+            silent=silent,
             target=self._target,
         )
         if wanted is not None:
-            log.info("configuration", voters=list(wanted.voters), learners=list(wanted.learners))
+            before = replica.configuration
             replica.change(wanted)
+            if replica.configuration != before:
+                _log_change(before, wanted)
 
     def _note_deaths(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -192,6 +220,16 @@ class VoterManager:
             del self._dead_since[node]
         for node in gone:
             self._dead_since.setdefault(node, now)
+
+
+def _log_change(before: Configuration, after: Configuration) -> None:
+    log.info("configuration", voters=list(after.voters), learners=list(after.learners))
+    if len(after.voters) < len(before.voters):
+        log.warning(
+            "fewer nodes vote now, so writes are stored on fewer hosts; `meshnode status` says why",
+            voters=len(after.voters),
+            before=len(before.voters),
+        )
 
 
 async def _change_of_state(changes: AsyncIterator[MemberChange]) -> None:

@@ -121,6 +121,7 @@ class WriteSubmitter(Generic[C, T]):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._me = ""
         self.failed = 0  # writes that ended without a result
+        self.outage: Callable[[], str | None] = lambda: None  # explains a timeout
         self._leader = leader
         self._find_leader = look
         self._on_leader = on_leader_hint
@@ -485,7 +486,7 @@ class WriteSubmitter(Generic[C, T]):
         self._find()
 
     def _expire(self, write: PendingWrite) -> None:
-        self._give_up(write, "no answer from a leader in time", NoLeader)
+        self._give_up(write, self.outage() or "no answer from a leader in time", NoLeader)
 
     def _give_up(self, write: PendingWrite, why: str, sure: type[MeshError]) -> None:
         self._forget(write)

@@ -14,7 +14,7 @@ from meshnode.errors import Unreachable
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 
-TROUBLE = "no leader: 1 of 3 voters is there; bring back beta, gamma"
+TROUBLE = "no leader: 1 of 3 voters is up; waiting for beta, gamma"
 
 
 def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:

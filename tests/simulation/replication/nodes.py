@@ -79,7 +79,7 @@ class Node:
     def __init__(self, nodes: Nodes, name: str, incarnation: int) -> None:
         self._nodes = nodes
         self.name = name
-        self.me = member(name, "alive", incarnation)
+        self.me = nodes.homes[name].member("alive", incarnation)
         self._seen: dict[str, Member] = {}
         self._gone_since: dict[str, float] = {}
         self._watchers: list[asyncio.Queue[MemberChange]] = []
@@ -108,9 +108,9 @@ class Node:
             before = self._seen.get(name)
             if self._nodes.reach(self, name) is not None:
                 self._gone_since.pop(name, None)
-                after = member(name, "alive", home.incarnation)
+                after = home.member("alive", home.incarnation)
             elif before is None or now - self._gone_since.setdefault(name, now) > DEAD_S:
-                after = member(name, "dead", home.incarnation if before is None else before.incarnation)
+                after = home.member("dead", home.incarnation if before is None else before.incarnation)
             else:
                 continue
             if after != before:
@@ -184,6 +184,13 @@ class PersistentHost:
         self.node: Node | None = None
         self.store: SimulatedStore | None = None
         self.disk = Disk(rng, name, Stored(), self._later)
+        self.traits: dict[str, Any] = {}  # fields of its `Member`
+
+    def member(self, state: MemberState, incarnation: int) -> Member:
+        name = self.name
+        return Member(
+            name=name, node_id=name, state=state, address=name, incarnation=incarnation, format=NEWEST, **self.traits
+        )
 
     def _later(self, delay: float, job: Callable[[], None]) -> None:
         node = self.node
@@ -269,7 +276,3 @@ class Nodes:
             await asyncio.sleep(0.5)
             for node in self.living:
                 node.refresh_members()
-
-
-def member(name: str, state: MemberState, incarnation: int) -> Member:
-    return Member(name=name, node_id=name, state=state, address=name, incarnation=incarnation, format=NEWEST)

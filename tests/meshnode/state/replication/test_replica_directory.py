@@ -29,7 +29,10 @@ class Others:
 
     def members(self) -> list[Any]:
         doubted = dict.fromkeys(self.doubted, "suspect")
-        return [SimpleNamespace(node_id=node, state=doubted.get(node, "alive"), role="node") for node in (*NODES, "me")]
+        return [
+            SimpleNamespace(node_id=node, name=node, state=doubted.get(node, "alive"), role="node")
+            for node in (*NODES, "me")
+        ]
 
     async def request(self, node: str, _message: LocateLeader, *, timeout_s: float) -> RaftView:
         self.asked.append(node)

@@ -1,13 +1,33 @@
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.raft.configuration import Configuration
+from meshnode.mesh import Member
 from meshnode.state.replication.voter_policy import next_configuration
 
 NODES = [f"n{number}" for number in range(8)]
+KINDS: dict[str, dict[str, Any]] = {
+    "server": {},
+    "laptop": {"battery": True},
+    "nat": {"outbound_only": True},
+    "diskless": {"diskless": True},
+    "job": {"batch_job": True},
+    "always": {"voter": "always", "battery": True},
+    "never": {"voter": "never"},
+    "client": {"role": "client"},
+    "old": {"voter": None},
+}
+
+
+def members(kinds: dict[str, str], nodes: Iterable[str]) -> dict[str, Member]:
+    fields = {node: {"voter": "auto", **KINDS[kinds.get(node, "server")]} for node in nodes}
+    return {node: Member(name=node, node_id=node, state="alive", address="h:1", **fields[node]) for node in fields}
 
 
 def decide(
@@ -18,16 +38,20 @@ def decide(
     dead: str = "",
     leaving: str = "",
     level: str = "",
+    silent: str = "",
     target: int = 5,
+    **kinds: str,
 ) -> tuple[str, str] | None:
-    """Each letter is a node; the leader is the first voter."""
+    """Each letter is a node; the leader is the first voter. kinds: the nodes of each of KINDS; others are servers."""
     wanted = next_configuration(
         Configuration(tuple(sorted(voters)), tuple(sorted(learners))),
         me=voters[0],
+        members=members({node: kind for kind, nodes in kinds.items() for node in nodes}, "abcdefg"),
         living=set(living),
         dead=set(dead),
         leaving=set(leaving),
         level=set(level),
+        silent=set(silent + dead),
         target=target,
     )
     return ("".join(wanted.voters), "".join(wanted.learners)) if wanted is not None else None
@@ -70,7 +94,60 @@ def test_the_last_voter_hands_over_before_it_leaves() -> None:
 
 def test_nothing_changes_during_a_configuration_change() -> None:
     joint = Configuration(("a", "b", "c"), (), ("a",))
-    assert next_configuration(joint, me="a", living={"a"}, dead=set(), leaving=set(), level=set(), target=5) is None
+    nobody: dict[str, Any] = dict.fromkeys(("dead", "leaving", "level", "silent"), frozenset())
+    assert next_configuration(joint, me="a", members={}, living={"a"}, target=5, **nobody) is None
+
+
+@pytest.mark.parametrize("kind", ["laptop", "nat", "diskless", "job"])
+def test_unsteady_nodes_vote_only_without_a_steadier_host(kind: str) -> None:
+    assert decide("a", "bc", living="abc", level="bc", **{kind: "bc"}) is None
+    assert decide("a", "bc", living="abc", level="bc", **{kind: "abc"}) == ("abc", "")
+    assert decide("abc", living="abcd", target=3, **{kind: "abc"}) == ("abc", "d"), "a server gets a log first"
+    assert decide("abc", "d", living="abcd", level="d", **{kind: "abc"}) == ("d", "abc")
+    assert decide("abc", living="a", dead="bc", **{kind: "bc"}) == ("a", "")
+
+
+def test_a_laptop_is_steadier_than_nodes_that_may_never_return() -> None:
+    assert decide("b", "acd", living="abcd", level="acd", laptop="a", job="b", diskless="c", nat="d") == ("a", "bcd")
+
+
+def test_three_servers_keep_three_votes() -> None:
+    assert decide("abc", "de", living="abcde", level="de", laptop="de") is None
+    assert decide("abc", "de", living="abde", dead="c", level="de", laptop="de") is None
+
+
+def test_the_last_server_hands_over_only_to_a_host_that_returns() -> None:
+    assert decide("a", "b", living="ab", leaving="a", level="b", laptop="b") == ("b", "")
+    assert decide("a", "b", living="ab", leaving="a", level="b", laptop="b", silent="b") is None
+    for kind in ("nat", "diskless", "job"):
+        assert decide("a", "b", living="ab", leaving="a", level="b", **{kind: "b"}) is None
+    assert decide("a", "b", living="ab", leaving="a", level="b", diskless="a", job="b") == ("b", "")
+
+
+def test_the_remaining_vote_goes_to_a_responsive_node() -> None:
+    assert decide("abc", living="ac", dead="b", leaving="a") == ("c", "")
+    assert decide("abc", living="abc", silent="b", leaving="a") == ("c", "b")
+
+
+def test_voter_always_votes_and_counts_as_steady() -> None:
+    assert decide("a", "bc", living="abc", level="bc", always="bc") == ("abc", "")
+    assert decide("a", "bc", living="abc", level="bc", always="b", laptop="c") == ("ab", "c")
+    assert decide("a", "bc", living="abc", level="bc", always="b", laptop="ac") == ("b", "ac")
+    assert decide("abc", "d", living="abcd", level="d", always="d", target=3) == ("abd", "")
+
+
+@pytest.mark.parametrize("kind", ["never", "client"])
+def test_a_founder_that_may_not_vote_leads_until_another_node_can(kind: str) -> None:
+    assert decide("a", living="ab", **{kind: "ab"}) is None
+    assert decide("a", living="ab", job="b", **{kind: "a"}) == ("a", "b")
+    assert decide("a", "b", living="ab", level="b", job="b", **{kind: "a"}) == ("b", "")
+    assert decide("a", "b", living="ab", level="b", old="b", **{kind: "a"}) == ("b", "")
+
+
+def test_older_nodes_neither_displace_nor_are_displaced() -> None:
+    assert decide("abc", living="abc", old="bc") is None
+    assert decide("abc", living="abc", old="c", diskless="ab") is None
+    assert decide("a", "bc", living="abc", level="bc", old="bc", laptop="a") == ("abc", "")
 
 
 @given(
@@ -80,9 +157,16 @@ def test_nothing_changes_during_a_configuration_change() -> None:
     st.sets(st.sampled_from(NODES)),
     st.sets(st.sampled_from(NODES)),
     st.sampled_from([1, 3, 5, 7]),
+    st.dictionaries(st.sampled_from(NODES), st.sampled_from(sorted(KINDS))),
 )
 def test_policy_converges_to_an_odd_number_of_voters(
-    voters: set[str], learners: set[str], dead: set[str], leaving: set[str], level: set[str], target: int
+    voters: set[str],
+    learners: set[str],
+    dead: set[str],
+    leaving: set[str],
+    level: set[str],
+    target: int,
+    kinds: dict[str, str],
 ) -> None:
     ordered = sorted(voters)
     me = ordered[0]
@@ -90,13 +174,25 @@ def test_policy_converges_to_an_odd_number_of_voters(
     now = Configuration(tuple(ordered), tuple(sorted(learners - voters)))
     for _ in range(6):
         wanted = next_configuration(
-            now, me=me, living=living | {me}, dead=dead - {me}, leaving=leaving - {me}, level=level, target=target
+            now,
+            me=me,
+            members=members(kinds, NODES),
+            living=living | {me},
+            dead=dead - {me},
+            leaving=leaving - {me},
+            level=level,
+            silent=dead - {me},
+            target=target,
         )
         if wanted is None:
             return
-        assert len(wanted.voters) % 2 == 1
-        assert me in wanted.voters
+        if wanted.voters != now.voters:
+            assert len(wanted.voters) % 2 == 1 or "always" in kinds.values()
+            assert 2 * len(set(wanted.voters) - (dead - {me})) > len(wanted.voters), "it can commit"
+        assert me in wanted.voters or kinds
         assert not set(wanted.voters) & set(wanted.learners)
         assert not (leaving - {me}) & wanted.members
         now = wanted
+        if me not in now.voters:
+            me = min(set(now.voters) - dead)
     raise AssertionError("the decision never settles")

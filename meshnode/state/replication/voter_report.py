@@ -1,0 +1,65 @@
+"""Explains the outcome of `voter_policy` for `meshnode status`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from meshnode.mesh import Member
+from meshnode.state.replication.steadiness import best_rank, rank, traits
+
+
+def describe_votes(members: Sequence[Member], voters: Sequence[str], target: int, needed_format: int) -> dict[str, Any]:
+    """Return the `durability` and `votes` fields of a node's status. Both are empty while the voters are unknown."""
+    nodes = [
+        one for one in members if one.node_id in voters or (one.role == "node" and one.state in ("alive", "suspect"))
+    ]
+    best = best_rank(rank(one) for one in nodes if one.state == "alive")
+    steadiest = next((one for one in nodes if one.state == "alive" and rank(one) == best), None)
+
+    def reason(node: Member) -> str:
+        own = rank(node)
+        steadier = steadiest if own is not None and own > best else None
+        if node.node_id in voters:
+            return _why_it_votes(node, steadier)
+        if node.voter == "never":
+            return "has --voter never"
+        if steadier is not None:
+            return f"{_traits(node)}, and {steadier.name} is steadier"
+        if node.format < needed_format:
+            return "its release is too old for the shared state"
+        if len(voters) >= target:
+            return "every vote is taken; see the setting `voters`"
+        return "it is catching up, or its vote would make the number of voters even"
+
+    votes = [
+        {"name": node.name, "node_id": node.node_id, "votes": node.node_id in voters, "reason": reason(node)}
+        for node in (nodes if voters else ())
+    ]
+    diskless = sum(node.diskless for node in nodes if node.node_id in voters)
+    return {"durability": _durability(len(voters), diskless) if voters else None, "votes": votes}
+
+
+def _why_it_votes(node: Member, steadier: Member | None) -> str:
+    if node.state in ("dead", "left"):
+        return "is down, and keeps its vote until an equally steady node replaces it"
+    if node.voter is None:
+        return "its release does not report how steady it is"
+    if node.voter == "never" or node.role == "client":
+        return "is not meant to vote, but no other node has taken over yet"
+    if node.voter == "always":
+        return "has --voter always"
+    if steadier is not None:
+        return f"{_traits(node)}, but {steadier.name} has not taken over yet"
+    return f"{_traits(node)}, but the mesh has no steadier host" if traits(node) else "is a steady host"
+
+
+def _traits(node: Member) -> str:
+    return " and ".join(traits(node))
+
+
+def _durability(voters: int, diskless: int) -> str:
+    majority = voters // 2 + 1
+    memory = f" ({diskless} without a data directory)" if diskless else ""
+    tolerated = f"{voters - majority} may fail" if voters > majority else "writes stop if a voter fails"
+    return f"a write needs {majority} of {voters} voter{'s' if voters > 1 else ''}{memory}; {tolerated}"

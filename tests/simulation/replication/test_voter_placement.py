@@ -1,0 +1,137 @@
+"""Seeded histories of the voter policy: hosts of every kind sleep, crash and restart around the production services."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from meshnode.errors import NoLeader, OutcomeUnknown
+from meshnode.state.replication import voter_manager, voter_policy
+from tests.simulation.raft.invariants import check
+from tests.simulation.replication.loop import VirtualLoop, run
+from tests.simulation.replication.nodes import Node, Nodes
+from tests.simulation.replication.test_services import FIRST_SEED, SEEDS
+from tests.simulation.replication.world import World, simulated
+
+SERVER: dict[str, Any] = {"voter": "auto"}
+LAPTOP = {**SERVER, "battery": True}
+UNSTEADY = (
+    LAPTOP,
+    {**SERVER, "outbound_only": True},
+    {**SERVER, "diskless": True},
+    {**SERVER, "batch_job": True},
+    {"voter": "never"},
+)
+
+
+class Site(World):
+    """One or three servers, a laptop, and three hosts of random unsteady kinds. Any of them may found the mesh."""
+
+    def __init__(self, seed: int, loop: VirtualLoop) -> None:
+        super().__init__(seed, loop)
+        count = 3 if seed % 3 == 2 else 1
+        kinds = [*[SERVER] * count, LAPTOP, *self.rng.choices(UNSTEADY, k=3)]
+        self.nodes = Nodes(self.rng, len(kinds))
+        for home, kind in zip(self.nodes.homes.values(), kinds, strict=True):
+            home.traits = kind
+        names = list(self.nodes.homes)
+        self.servers, self.others = names[:count], names[count:]
+
+    async def live(self) -> None:
+        gossip = self.loop.create_task(self.nodes.gossip())
+        first, *rest = self.rng.sample(sorted(self.nodes.homes), len(self.nodes.homes))
+        await (await self.nodes.start(first, founder=True)).variables.register("x", "int", 0)
+        for name in rest:
+            await asyncio.sleep(self.rng.choice((0, 3)))
+            await self.nodes.start(name)
+        faults = [self.night, self.jobs_end, self.server_restarts, self.server_restarts_as_lids_close]
+        for fault in self.rng.sample(faults, len(faults)):
+            await self.settle()
+            await fault()
+        await self.settle()
+        for node in self.nodes.living:
+            check(await node.variables.get("x", consistency="linearizable") == self.written, "no write is lost")
+        gossip.cancel()
+        await self.nodes.close()
+
+    def node(self, name: str) -> Node:
+        node = self.nodes.homes[name].node
+        assert node is not None
+        return node
+
+    async def settle(self) -> None:
+        def is_settled() -> bool:
+            views = [node.state.status() for node in self.nodes.living]
+            return all(list(view.voters) == self.servers and view.leader in self.servers for view in views)
+
+        await self.until(is_settled, "the servers, and only they, to vote")
+        await asyncio.sleep(2)
+
+    async def write(self, name: str, when: str) -> None:
+        self.written += 1
+        try:
+            await self.node(name).variables.set("x", self.written)
+        except (NoLeader, OutcomeUnknown) as error:
+            check(False, f"{name} writes {when}:", error)
+
+    async def stop(self, name: str) -> None:
+        await self.node(name).state.retire()
+        self.nodes.crash(name)
+
+    async def night(self) -> None:
+        for name in self.rng.sample(self.others, len(self.others)):
+            self.nodes.cut.add(name)
+            await asyncio.sleep(self.rng.choice((0, 1, 15)))
+            await self.write(self.servers[0], "at night")
+        self.nodes.cut.clear()
+
+    async def jobs_end(self) -> None:
+        for name in (gone := self.others + self.servers[2:]):
+            self.nodes.crash(name)
+        await asyncio.sleep(20)
+        await self.write(self.servers[0], "after the others have ended")
+        check(list(self.node(self.servers[0]).state.status().voters) == self.servers, "a dead server keeps its vote")
+        for name in gone:
+            await self.nodes.start(name)
+
+    async def server_restarts(self) -> None:
+        await self.stop(name := self.rng.choice(self.servers))
+        await asyncio.sleep(self.rng.choice((1, 15)))
+        await self.write(self.others[0], "while a server restarts")
+        await self.nodes.start(name)
+
+    async def server_restarts_as_lids_close(self) -> None:
+        self.nodes.cut.update(self.others)
+        await self.stop(name := self.rng.choice(self.servers))
+        await self.nodes.start(name)
+        await self.write(name, "after its restart")
+        self.nodes.cut.clear()
+
+
+def live_through(seed: int) -> None:
+    loop = VirtualLoop()
+    site = Site(seed, loop)
+    with simulated(site, seed):
+        run(loop, site.live())
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+def test_servers_hold_the_votes_and_keep_writing(seed: int) -> None:
+    live_through(seed)
+
+
+def test_ignoring_traits_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(voter_policy, "rank", lambda _: 0)
+    with pytest.raises(AssertionError, match="only they"):
+        live_through(0)
+
+
+def test_a_handover_to_a_sleeping_laptop_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def trusting(*args: Any, **options: Any) -> Any:
+        return voter_policy.next_configuration(*args, **{**options, "silent": set()})
+
+    monkeypatch.setattr(voter_manager, "next_configuration", trusting)
+    with pytest.raises(AssertionError, match="after its restart"):
+        live_through(0)
