@@ -50,6 +50,12 @@ Examples = Iterable[Mapping[str, Any]]
     default=20,
     help="How many candidates to try [20].",
 )
+@click.option(
+    "--budget-usd",
+    metavar="USD",
+    type=float,
+    help="Stop with the best state so far once the whole run has spent this much on mesh models.",
+)
 @click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from half of DATA.")
 @click.option(
     "--demos",
@@ -66,7 +72,7 @@ Examples = Iterable[Mapping[str, Any]]
     multiple=True,
     help="Vary this variable over its allowed range or the listed values. Use a JSON list if a value contains a comma.",
 )
-@click.option("--base", metavar="STATE.json", type=FILE, help="A file with the state to start from.")
+@click.option("--base", metavar="STATE.json", type=FILE, help="A file with the state to start from [the promoted one].")
 @click.option(
     "--parallel",
     metavar="N",
@@ -127,6 +133,8 @@ def optimize(
 
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
+    if (budget_usd := settings["budget_usd"]) is not None and not 0 < budget_usd < float("inf"):
+        raise click.BadParameter(f"expected dollars above 0, got {budget_usd}", param_hint="--budget-usd")
     check_detach(detach, name, {"--resume": settings["run"], "--out": out, "--runs": url})
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None

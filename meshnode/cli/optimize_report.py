@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from meshnode.cli.output import print_json, print_pairs, print_table
+from meshnode.cli.output import print_json, print_pairs, print_status, print_table
 
 ROWS = 20  # rows in the trial table
 
@@ -14,9 +14,15 @@ ROWS = 20  # rows in the trial table
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, and print the result."""
     from meshnode.cli.output_files import write_result
+    from meshnode.cli.run_rows import format_spend
 
     if out is not None:
         write_result(out, json.dumps(result["state"], ensure_ascii=False, indent=2) + "\n")
+    if result.get("complete") is False:
+        hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
+        print_status(
+            f"the budget was used up after {len(result['trials'])} trials, and the best of them is kept; {hint}"
+        )
     if as_json:
         print_json(result)
         return
@@ -29,6 +35,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
             "demos from": f"{result['train']} examples",
             "program runs": result["evaluated"],
             "time": f"{result['seconds']:.2f} s",
+            **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
             "run": result["run"],
             **({"state": out} if out is not None else {}),
         }

@@ -185,8 +185,8 @@ class RunHandle:
         """
         if budget is not None:
             budget_limit(self.id, budget := float(budget))
-        if (budget or retry_failed) and self._record().spec.kind != EVALUATION:
-            raise InvalidInput("an optimisation takes neither a budget in dollars nor retry_failed; leave them out")
+        if retry_failed and self._record().spec.kind != EVALUATION:
+            raise InvalidInput("retry_failed does not apply to an optimisation; leave it out")
         await self._control("retry" if retry_failed else "resume", budget)
 
     async def delete(self) -> None:

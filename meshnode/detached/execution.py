@@ -55,7 +55,7 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
         live.details = msgspec.to_builtins(progress)
         if progress.done and progress.done >= live.done:  # a resumed run counts its stored rows up from 0
             live.done, live.score = progress.done, progress.score
-        if isinstance(progress, Progress) and progress.spent is not None:
+        if progress.spent is not None:
             live.spent_usd = progress.spent.usd
 
     if record.budget is not None:  # the account outlives this owner, so spending carries over

@@ -11,7 +11,8 @@ from __future__ import annotations
 import atexit
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 
@@ -29,6 +30,8 @@ SETTING = "_mesh_run"
 _NO_GATEWAY = GatewayAddress("http://127.0.0.1:0/v1", "")
 #: The meshes registered in this process. Requests go to the last one.
 _offered: list[GatewayAddress] = []
+#: The named runs that are open in this process. The last one pays for requests that belong to no other run.
+_named_runs: list[str] = []
 _HOST = "127.0.0.1"
 
 
@@ -105,6 +108,21 @@ def register_in_worker() -> None:
         when_imported("dspy", lambda: register(_NO_GATEWAY))
 
 
+@contextmanager
+def charging_to(run: str) -> Iterator[None]:
+    """Attribute this process's requests to a named run, from any thread."""
+    _named_runs.append(run)
+    try:
+        yield
+    finally:
+        _named_runs.remove(run)
+
+
+def named_run() -> str:
+    """Return the run of the innermost `charging_to`, or ""."""
+    return next(reversed(_named_runs), "")
+
+
 def register(reach: GatewayAddress) -> None:
     """Route mesh/… models to this gateway for every `dspy.LM` created from now on."""
     try:
@@ -160,7 +178,7 @@ def _key(reach: GatewayAddress) -> str:
     names = running_here.get() or dspy.settings.get(SETTING) or running_here.common()
     program, run, mark, user = names
     program = program or _outermost(dspy.settings.get("caller_modules") or ())
-    return reach.key_for(user=user, program=program, run=run, mark=mark)
+    return reach.key_for(user=user, program=program, run=run or named_run(), mark=mark)
 
 
 def _outermost(modules: Sequence[Any]) -> str:

@@ -13,17 +13,19 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
+from uuid import uuid4
 
 import msgspec
 import structlog
 
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
-from meshnode.errors import AppError, InvalidInput, MeshError
+from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
+from meshnode.evaluation.budget import account_of_run, budget_limit, within_budget
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
-from meshnode.evaluation.results import EvaluationResult, Row, plain
+from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.evaluation.state_loading import state_as_object
@@ -31,6 +33,8 @@ from meshnode.evaluation.store.runs import Runs
 from meshnode.mesh import Mesh
 from meshnode.optimisation import registry
 from meshnode.optimisation.autosave import open_history
+from meshnode.optimisation.base_state import default_base
+from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
 from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
@@ -48,6 +52,7 @@ class Plan:
     """Optimisation settings.
 
     budget: the number of candidates to try, including the base.
+    budget_usd: the limit on all its requests to mesh models. Once reached, the best state so far is the result.
     parallel: the number evaluated concurrently.
     rate: total program runs per second, including retries; None for no limit.
     threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
@@ -58,6 +63,7 @@ class Plan:
     strategy: str = "random"
     metric: str | Metric = "exact"
     budget: int = 20
+    budget_usd: float | None = None
     parallel: int = 4
     rate: float | None = None
     threshold: float = 1.0
@@ -94,14 +100,14 @@ async def optimize(
     max_demos: the maximum per candidate; 0 for none.
     instructions: alternatives to choose among.
     variables: maps names to `OneOf` or `Range`.
-    base: the initial state.
+    base: the initial state; by default, the promoted one. A resumed run keeps its own.
     runs: the run store or its URL.
     run: the id of a run to resume with the same settings. Finished work survives cancellation and is not repeated.
     keep: autosave to the user's default store if neither `run` nor `runs` is given.
     on_run: called with the id of a saved run before it starts.
 
     Raises InvalidInput (nothing to vary, bad data, unknown strategy), MeshError if every example fails because of a
-    missing key, model or file, and anything that `evaluate` raises.
+    missing key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
     """
     if unknown := settings.keys() - Plan.__dataclass_fields__.keys():
         known = sorted({*Plan.__dataclass_fields__, *(optimize.__kwdefaults__ or {})})
@@ -110,7 +116,9 @@ async def optimize(
     if plan.budget < 1 or plan.parallel < 1 or plan.checkpoint_every < 1:
         raise InvalidInput("budget, parallel and checkpoint_every must be 1 or more")
     instructions = (instructions,) if isinstance(instructions, str) else tuple(instructions or ())
-    base = _as_json({} if base is None else state_as_object(base))
+    if plan.budget_usd is not None:
+        budget_limit("", plan.budget_usd)
+    base = _as_json(await default_base(mesh, program, run, runs) if base is None else state_as_object(base))
     scored = await read_all(examples)
     if not scored:
         raise InvalidInput("the data set is empty; give at least one example")
@@ -163,6 +171,9 @@ class Optimizer:
         self._slots = asyncio.Semaphore(plan.parallel)
         self._scores: dict[str, Trial] = {}  # by the state's digest
         self._evaluated = 0
+        self._run_id = uuid4().hex if history is None else history.run_id  # one account for all trials
+        self._spent: Spent | None = None
+        self._budget_error: BudgetUsedUp | None = None
         self._started = asyncio.get_running_loop().time()
         self.done: list[Trial] = []
 
@@ -170,11 +181,10 @@ class Optimizer:
         """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
         state: Any = "failed"
         try:
-            candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
-            while candidates:
-                strategy.learn(await self._try_all(candidates))
-                candidates = list(strategy.propose())[: self._plan.budget - len(self.done)]
-            state = "done"
+            remaining = await remaining_budget(self._mesh, self._run_id, self._plan.budget_usd)
+            async with within_budget(self._mesh, self._run_id, remaining):
+                await self._search(strategy)
+            state = "done" if self._budget_error is None else "stopped"
         except asyncio.CancelledError:
             state = "stopped"
             raise
@@ -182,7 +192,20 @@ class Optimizer:
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
                 await asyncio.shield(self._history.end(state, self.done if self._has_base() else []))
+        if (error := self._budget_error) is not None:
+            is_own = self._plan.budget_usd is not None and account_of_run(self._run_id) in str(error)
+            if not (is_own and self._has_base()):
+                raise error
         return self.result()
+
+    async def _search(self, strategy: Strategy) -> None:
+        candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
+        while candidates:
+            trials = await self._try_all(candidates)
+            if self._budget_error is not None:
+                return
+            strategy.learn(trials)
+            candidates = list(strategy.propose())[: self._plan.budget - len(self.done)]
 
     def result(self) -> OptimisationResult:
         """Return the result so far. Requires the base trial to have finished."""
@@ -201,6 +224,8 @@ class Optimizer:
             seconds=asyncio.get_running_loop().time() - self._started,
             run=None if self._history is None or self._history.save_error else self._history.run_id,
             save_error=None if self._history is None else self._history.save_error,
+            complete=self._budget_error is None,
+            spent=self._spent,
         )
 
     async def _try_all(self, candidates: Sequence[Candidate]) -> list[Trial]:
@@ -209,15 +234,18 @@ class Optimizer:
             tasks = [
                 group.create_task(self._try(number, candidate)) for number, candidate in enumerate(candidates, first)
             ]
-        return [task.result() for task in tasks]
+        return [trial for task in tasks if (trial := task.result()) is not None]
 
-    async def _try(self, number: int, candidate: Candidate) -> Trial:
+    async def _try(self, number: int, candidate: Candidate) -> Trial | None:
+        """Return the finished trial, or None if a budget was used up first."""
         key = digest(candidate.state)
         trial = self._known(number, key)
         if trial is None:
             async with self._slots:
                 same = None if candidate.collect else self._scores.get(key)
                 trial = await self._evaluate(number, candidate) if same is None else _repeat(number, candidate, same)
+        if trial is None:
+            return None
         if trial.is_scored:
             self._scores.setdefault(key, trial)
         self.done.append(trial)
@@ -234,7 +262,9 @@ class Optimizer:
             )
         return known
 
-    async def _evaluate(self, number: int, candidate: Candidate) -> Trial:
+    async def _evaluate(self, number: int, candidate: Candidate) -> Trial | None:
+        if self._budget_error is not None:
+            return None
         plan = self._plan
         over = [self._space.demos[index] for index in candidate.collect] if candidate.collect else self._examples
         settings = Settings(
@@ -246,7 +276,7 @@ class Optimizer:
             retry_timeouts=False,
             wait_out_outages=plan.wait_out_outages,
             keep_results=bool(candidate.collect),
-            run_id="" if self._history is None else f"{self._history.run_id}.{number}",
+            run_id=self._run_id,
             # Hedged requests would waste the rate limit.
             limits=SchedulerLimits() if self._pace is None else replace(SchedulerLimits(), hedge_factor=0.0),
             seed=plan.seed,
@@ -264,6 +294,9 @@ class Optimizer:
         )
         try:
             result = await evaluation.run()
+        except BudgetUsedUp as error:  # not raised yet, so that other trials keep the rows that they paid for
+            self._budget_error = error
+            return None
         except AppError as error:
             if number == 0:
                 raise
@@ -276,6 +309,8 @@ class Optimizer:
             return Trial(
                 number=number, candidate=candidate, score=0.0, examples=len(over), failed=len(over), error=str(error)
             )
+        finally:
+            self._spent = evaluation.result().spent or self._spent
         self._evaluated += result.examples - result.resumed
         why = failures[0].error if failures else None
         description = f"{why.type}: {why.message}" if why is not None else ""
@@ -320,6 +355,7 @@ class Optimizer:
                     evaluated=self._evaluated,
                     seconds=so_far.seconds,
                     run=so_far.run,
+                    spent=so_far.spent,
                 )
             )
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from meshnode.evaluation.results import Spent
 from meshnode.optimisation.search_space import Trial
 
 
@@ -15,7 +16,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     score, base_score: 100 * the mean score, rounded to 2 places.
     train, examples: the sizes of the demo source and the scoring set.
     evaluated: program runs, excluding resumed ones.
-    complete: False if it was stopped.
+    complete: False if it was stopped, as by its dollar budget.
+    spent: on mesh models, by all trials; None if there was no request.
     run: the run id, if it was saved.
     save_error: why autosave failed; `run` is then None.
     """
@@ -33,6 +35,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = True
     run: str | None = None
     save_error: str | None = None
+    spent: Spent | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
@@ -52,6 +55,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
             value["run"] = self.run
         if self.save_error is not None:
             value["save_error"] = self.save_error
+        if self.spent is not None:
+            value["spent"] = msgspec.to_builtins(self.spent)
         if not self.complete:
             value["complete"] = False
         return value
@@ -68,6 +73,7 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
     evaluated: int
     seconds: float
     run: str | None = None
+    spent: Spent | None = None
 
 
 def summary(trial: Trial) -> dict[str, Any]:

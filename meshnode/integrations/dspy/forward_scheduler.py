@@ -45,6 +45,7 @@ def failed_endpoint(reply: TaskReply) -> str | None:
 class _Forward:
     example: bytes
     state: bytes
+    run_id: str
     caller_context: TaskContext
     outcome: asyncio.Future[TaskReply]
     reply: TaskReply | None = None
@@ -75,8 +76,8 @@ class ForwardScheduler:
         self._clock: asyncio.TimerHandle | None = None
         self._refreshed_at = -1.0
 
-    async def run(self, example: bytes, state: bytes) -> TaskReply:
-        """Run a call and return the first reply. Cancellation propagates to the node.
+    async def run(self, example: bytes, state: bytes, run_id: str = "") -> TaskReply:
+        """Run a call and return the first reply. run_id: the run that pays. Cancellation propagates to the node.
 
         Raises MeshTimeout if the call ran too long, or another MeshError if no node could run it.
         """
@@ -88,7 +89,7 @@ class ForwardScheduler:
         caller_context = TaskContext()
         await caller_context.ready()
         number = next(self._numbers)
-        forward = self._forwards[number] = _Forward(example, state, caller_context, loop.create_future())
+        forward = self._forwards[number] = _Forward(example, state, run_id, caller_context, loop.create_future())
         if self._clock is None:
             self._clock = loop.call_later(self._limits.tick_s, self._tick)
         try:
@@ -126,6 +127,7 @@ class ForwardScheduler:
             state=forward.state,
             timeout_s=self._timeout_s,
             attempt=send.attempt,
+            run_id=forward.run_id,
             **forward.caller_context.task_fields(),
         )
 

@@ -14,7 +14,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.errors import InvalidInput
+from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.evaluation.budget import used_up
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
@@ -39,13 +40,14 @@ class ForwardJournal:
 
     def __init__(self, run: str, runs: str | None = None) -> None:
         self._runs = open_runs(runs or default_url())
-        self._run = run
+        self.run = run
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
         self._replies: dict[bytes, bytes] = {}
         self._unsaved: list[Finished] = []  # after a failed write; retried with the next one
         self._next = 0
         self.resumed = 0
+        self.budget_error: BudgetUsedUp | None = None
         try:
             known = self._runs.load_run(run)
         except InvalidInput:
@@ -83,6 +85,10 @@ class ForwardJournal:
             self._unsaved.append(Finished(index, key, 0.0, False, data))
             self._flush()
 
+    def note_error(self, error: Exception) -> None:
+        """Remember whether a forward failed because a budget was used up."""
+        self.budget_error = self.budget_error or used_up(str(error))
+
     def close(self, *, done: bool) -> None:
         """Record the run's final state and close the store."""
         self._heartbeat.end()
@@ -90,17 +96,17 @@ class ForwardJournal:
             with self._lock:
                 self._flush()
             summary = {"forwards": self._next, "resumed": self.resumed}
-            self._runs.end_run(self._run, "done" if done else "stopped", summary)
+            self._runs.end_run(self.run, "done" if done else "stopped", summary)
         finally:
             self._runs.close()
 
     def _flush(self) -> None:
-        self._runs.add_finished(self._run, self._unsaved)
+        self._runs.add_finished(self.run, self._unsaved)
         self._unsaved = []
 
     def _load(self) -> None:
         after = -1
-        while page := self._runs.load_finished(self._run, after=after, limit=PAGE):
+        while page := self._runs.load_finished(self.run, after=after, limit=PAGE):
             self._replies.update((finished.digest, finished.outcome) for finished in page)
             after = page[-1].index
         self._next = after + 1

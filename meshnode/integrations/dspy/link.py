@@ -77,7 +77,7 @@ class Link:
         *,
         timeout_s: float,
     ) -> None:
-        self._mesh = mesh
+        self.mesh = mesh
         self._app = app
         self._submit = submit
         self._timeout_s = timeout_s
@@ -118,7 +118,7 @@ class Link:
         prepared = self._prepare(name, module, args, kwargs, is_async=False)
         key, reply = self._find_journalled(prepared)
         if reply is None and prepared is not None:
-            reply = self._wait(self._request(name, *prepared))
+            reply = self.wait(self._request(name, *prepared))
         done = None if reply is None else self._read(name, module, reply)
         if done is None:
             forward: Any = base.forward  # type: ignore[attr-defined]  # a Module has it
@@ -208,12 +208,12 @@ class Link:
             has_tools = known is not None and tools_of(known.program.program)
             limits = {"limits": NO_HEDGING} if has_tools else {}
             forwards = self._forwards[name] = ForwardScheduler(
-                self._mesh, name, timeout_s=self._timeout_of(name), **limits
+                self.mesh, name, timeout_s=self._timeout_of(name), **limits
             )
         if self._is_alone():
             return None
         try:
-            answer = await forwards.run(example, state_data)
+            answer = await forwards.run(example, state_data, "" if self.journal is None else self.journal.run)
             failure = answer.error
             if failure is not None and _was_rejected(failure):
                 raise InvalidInput(failure.message)
@@ -250,7 +250,8 @@ class Link:
             context.run(current_session.set, session)
         return context.run(self._submit, work)
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the node's loop and return its result."""
         future = self._begin(work)
         try:
             return future.result()
@@ -345,14 +346,16 @@ class Link:
             self.journal.keep(key, reply)
         done.replay(module)
         if done.error is not None:
+            if self.journal is not None:
+                self.journal.note_error(done.error)
             raise done.error
         return done.prediction
 
     def _is_alone(self) -> bool:
         """Return whether this client has never seen another node."""
         if self._was_alone:
-            me = self._mesh.me.node_id
-            self._was_alone = not any(one.role == "node" and one.node_id != me for one in self._mesh.members())
+            me = self.mesh.me.node_id
+            self._was_alone = not any(one.role == "node" and one.node_id != me for one in self.mesh.members())
         return self._was_alone
 
     def _warn_once(self, what: str, *, once: str = "") -> None:

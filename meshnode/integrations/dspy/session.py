@@ -1,40 +1,103 @@
-"""`with mesh.session(run="…")`: persists every remote forward made inside the block."""
+"""`with mesh.session(run="…")`: persists every remote forward made inside the block, and accounts for its cost.
+
+All requests to mesh models count towards the run: those of forwards on any node, and those of this process, such as an
+optimizer's reflection and proposal calls.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from types import TracebackType
 
+import dspy
+import structlog
+
 from meshnode.errors import MeshError
+from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
+from meshnode.integrations.dspy_provider import PREFIX, charging_to
+from meshnode.mesh import Mesh
+from meshnode.optimisation.budget import remaining_budget
+
+log = structlog.get_logger("meshnode.dspy")
 
 
 class DspySession:
-    """A run that resumes where it stopped when it is executed again."""
+    """A run that resumes where it stopped when it is executed again.
 
-    def __init__(self, link: Link, run: str, runs: str | None, mesh_id: str = "") -> None:
+    budget_usd: its total spending limit, including earlier executions.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        run: str,
+        runs: str | None,
+        mesh_id: str = "",
+        *,
+        budget_usd: float | None = None,
+    ) -> None:
         self._mesh_id = mesh_id
         self.run = run
         self._link = link
         self._runs = runs
+        self._budget_usd = budget_usd
         self._journal: ForwardJournal | None = None
+        self._stack = ExitStack()
 
     @property
     def resumed(self) -> int:
         """The number of forwards replayed from an earlier run so far."""
         return 0 if self._journal is None else self._journal.resumed
 
+    @property
+    def is_over_budget(self) -> bool:
+        """Whether a forward failed because a budget was used up."""
+        return self._journal is not None and self._journal.budget_error is not None
+
     def __enter__(self) -> DspySession:
         if self._link.journal is not None:
             raise MeshError("a session is open already; close it before opening another")
         with runs_in_mesh(self._mesh_id):
-            self._journal = self._link.journal = ForwardJournal(self.run, self._runs)
+            self._journal = ForwardJournal(self.run, self._runs)
+        try:
+            if self._budget_usd is not None:
+                limit = self._link.wait(self._set_limit(self._link.mesh))
+                self._stack.callback(lambda: self._link.wait(limit.aclose()))
+                self._stack.enter_context(_warning_of_direct_models())
+        except BaseException:
+            self._journal.close(done=False)
+            raise
+        self._stack.enter_context(charging_to(self.run))
+        self._link.journal = self._journal
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        assert self._journal is not None, "it was entered"
         self._link.journal = None
-        if self._journal is not None:
-            self._journal.close(done=kind is None)
+        with self._stack:
+            self._journal.close(done=kind is None and not self.is_over_budget)
+        if self.is_over_budget and kind is None:  # DSPy scores a failed call as 0 and carries on
+            log.warning(f"run {self.run!r} is incomplete, and its later calls failed: {self._journal.budget_error}")
+
+    async def _set_limit(self, mesh: Mesh) -> AsyncExitStack:
+        """Commit the limit, and return the stack that removes it."""
+        stack, remaining = AsyncExitStack(), await remaining_budget(mesh, self.run, self._budget_usd)
+        await stack.enter_async_context(within_budget(mesh, self.run, remaining))
+        return stack
+
+
+@contextmanager
+def _warning_of_direct_models() -> Iterator[None]:
+    """Warn at the end if DSPy's history shows requests that bypassed the mesh, and so the budget."""
+    history = dspy.clients.base_lm.GLOBAL_HISTORY
+    earlier = {entry.get("uuid") for entry in history}
+    yield
+    models = {str(entry.get("model")) for entry in list(history) if entry.get("uuid") not in earlier}
+    if direct := sorted(model for model in models if not model.startswith(PREFIX)):
+        log.warning(f"the budget did not cover {', '.join(direct)}; only mesh models count, such as mesh.lm(NAME)")

@@ -62,14 +62,12 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
             "the state belongs to a program with a different structure; run the same version of the app on all nodes"
         )
     state = {name: value for name, value in state.items() if name not in _NON_PREDICTOR_KEYS}
-    if type(state.get(_INSTRUCTIONS)) is str and _INSTRUCTIONS not in predictors:
-        _instruct(predictors, state.pop(_INSTRUCTIONS))
+    has_instructions = type(state.get(_INSTRUCTIONS)) is str and _INSTRUCTIONS not in predictors
+    instructions = state.pop(_INSTRUCTIONS) if has_instructions else None
     if list(predictors) == ["self"] and "signature" in state:
         state = {"self": state}
     given = state.keys()
-    if not given:
-        return
-    if given != predictors.keys():
+    if given and given != predictors.keys():
         wrong = ", ".join(sorted(given ^ predictors.keys()))[:200]
         raise InvalidInput(f"the state's predictors do not match this program's: {wrong}")
     changes = [(predictors[name], *_checked(name, state[name], predictors[name], classes, models)) for name in given]
@@ -79,6 +77,8 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
         predictor.config = config
         if lm is not None:
             predictor.lm = lm
+    if instructions is not None:  # last, because they override those of a saved signature
+        _instruct(predictors, instructions)
 
 
 def _instruct(predictors: Mapping[str, Any], instructions: str) -> None:

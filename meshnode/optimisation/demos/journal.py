@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,6 +29,7 @@ from meshnode.core.host.private_files import private_opener
 from meshnode.optimisation.demos.round_spec import RoundSpec
 
 RETAINED_ROUNDS = 32
+_ROUND_ID = re.compile(r"[0-9a-f]{32}")
 
 
 class _Ballot(msgspec.Struct, array_like=True, frozen=True):
@@ -121,7 +123,9 @@ class RoundJournal:
         saved = _Saved(task, time.time() + task.deadline_s)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(self._folder / f"{task.round_id}.task", msgspec.msgpack.encode(saved), durable=False)
-        for old in sorted(self._folder.glob("*.signed"), key=lambda path: path.stat().st_mtime)[:-RETAINED_ROUNDS]:
+        for old in sorted(_round_files(self._folder, ".signed"), key=lambda path: path.stat().st_mtime)[
+            :-RETAINED_ROUNDS
+        ]:
             if not old.with_suffix(".task").exists():
                 old.unlink(missing_ok=True)
 
@@ -133,7 +137,7 @@ class RoundJournal:
     def unfinished(self) -> list[RoundSpec]:
         """The rounds that a restart interrupted, with the time they have left."""
         found: list[RoundSpec] = []
-        for path in sorted(self._folder.glob("*.task")) if self._folder is not None else ():
+        for path in _round_files(self._folder, ".task") if self._folder is not None else ():
             # A torn file means that the round never started.
             with contextlib.suppress(OSError, *UNDECODABLE):
                 saved = msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
@@ -143,6 +147,11 @@ class RoundJournal:
                     continue
             path.unlink(missing_ok=True)
         return found
+
+
+def _round_files(folder: Path, suffix: str) -> list[Path]:
+    """Return the files named after a round id. The data directory may be a project with its own `demos` folder."""
+    return sorted(path for path in folder.glob(f"*{suffix}") if _ROUND_ID.fullmatch(path.stem))
 
 
 def _append(path: Path, line: bytes) -> None:

@@ -11,6 +11,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, client
+from tests.meshnode.instant_state import InstantState
 
 
 def examples(count: int = 60) -> list[dict[str, Any]]:
@@ -41,4 +42,6 @@ def mesh_with(program: Program, *, nodes: int = 2, slots: int = 8) -> MeshStandI
     made = [Node(f"n{number}", {"qa": lambda inputs: inputs}, slots) for number in range(nodes)]
     for node in made:
         node.answer = program.answer
-    return MeshStandIn(client(), *made)
+    mesh = MeshStandIn(client(), *made)
+    mesh.state = InstantState()
+    return mesh

@@ -149,7 +149,7 @@ async def test_validator_killed_between_signing_and_sending_reuses_its_vote(node
 
 
 def a_task(number: int, deadline_s: float = 60.0) -> RoundSpec:
-    return RoundSpec(f"r{number:04}", "colour", "exact", pack([{"text": "x"}]), deadline_s)
+    return RoundSpec(f"{number:032}", "colour", "exact", pack([{"text": "x"}]), deadline_s)
 
 
 def test_interrupted_round_resumes_with_its_remaining_time(tmp_path: Path) -> None:
@@ -158,12 +158,13 @@ def test_interrupted_round_resumes_with_its_remaining_time(tmp_path: Path) -> No
     journal.begin(a_task(1))
     journal.begin(a_task(2, deadline_s=-1.0))
     journal.begin(a_task(3))
-    journal.end("r0003")
-    (tmp_path / "torn.task").write_bytes(b"\x92")
+    journal.end(a_task(3).round_id)
+    (tmp_path / f"{a_task(4).round_id}.task").write_bytes(b"\x92")
+    (tmp_path / "users.task").write_text("not ours")
     (left,) = RoundJournal(tmp_path).unfinished()
-    assert (left.round_id, left.train) == ("r0001", a_task(1).train)
+    assert (left.round_id, left.train) == (a_task(1).round_id, a_task(1).train)
     assert 0 < left.deadline_s <= 60
-    assert [path.name for path in tmp_path.glob("*.task")] == ["r0001.task"], "what is over is gone"
+    assert {path.stem for path in tmp_path.glob("*.task")} == {left.round_id, "users"}, "what is over is gone"
     assert RoundJournal(None).unfinished() == []
 
 
@@ -185,11 +186,11 @@ def test_old_round_files_are_pruned_and_active_ones_kept(tmp_path: Path) -> None
     journal = RoundJournal(tmp_path)
     for number in range(RETAINED_ROUNDS + 5):
         journal.begin(a_task(number))
-        journal.signed_log(f"r{number:04}").add(Persist(1, Phase.DUMMY, bytes(32)))
+        journal.signed_log(f"{number:032}").add(Persist(1, Phase.DUMMY, bytes(32)))
         if number != 1:
-            journal.end(f"r{number:04}")
+            journal.end(f"{number:032}")
     journal.begin(a_task(9999))
     kept = {path.stem for path in tmp_path.glob("*.signed")}
     assert len(kept) == RETAINED_ROUNDS + 1
-    assert "r0001" in kept
-    assert "r0000" not in kept
+    assert a_task(1).round_id in kept
+    assert a_task(0).round_id not in kept

@@ -1,0 +1,35 @@
+"""The state that an optimisation starts from when none is given."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, nullcontext
+from typing import Any
+
+from meshnode.evaluation.promoted_state import EMPTY, retained_promotions, starting_promotion
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.runs import Runs, resolve_run
+from meshnode.mesh import Mesh
+from meshnode.optimisation.history import KIND, load_trials
+from meshnode.optimisation.search_space import State, digest
+
+
+async def default_base(mesh: Mesh, program: str, run: str | None, runs: Runs | str | None) -> State:
+    """Return the promoted state, or for a resumed run the one that it started with. Raises NoLeader."""
+    if run is None:
+        return state_as_object((await starting_promotion(mesh, program)).state or EMPTY)
+    wanted, stored = await asyncio.to_thread(_stored_base, run, runs)
+    if stored is not None or wanted in (None, digest({})):
+        return stored or {}
+    await starting_promotion(mesh, program)
+    retained = (state_as_object(one.state or EMPTY) for one in retained_promotions(mesh.state, program))
+    return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
+
+
+def _stored_base(run_id: str, runs: Runs | str | None) -> tuple[Any, State | None]:
+    """Return the digest of a run's base, and the base itself if a checkpoint has it."""
+    with closing(open_runs(runs or default_url())) if isinstance(runs, str | None) else nullcontext(runs) as store:
+        run = resolve_run(store, run_id)
+        trials = load_trials(store, run.run_id) if run.kind == KIND else []
+        return run.settings.get("base"), trials[0].candidate.state if trials else None
