@@ -6,13 +6,26 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Protocol
 
 import uvicorn
 from starlette.types import ASGIApp
 
 from meshnode.core.addresses import join_address
+
+
+class Acceptor(Protocol):
+    """Accepts connections in place of the event loop's own server."""
+
+    def serve(self, listener: socket.socket, factory: Callable[[], Any], tls: ssl.SSLContext | None) -> None:
+        """Start connecting clients to protocols from `factory`."""
+        ...
+
+    def close(self) -> None:
+        """Stop accepting."""
+        ...
 
 
 class AsgiServer:
@@ -28,6 +41,7 @@ class AsgiServer:
         *,
         close_timeout_s: float,
         tls: ssl.SSLContext | None = None,
+        acceptor: Acceptor | None = None,
         **options: Any,
     ) -> None:
         host, port = listener.getsockname()[:2]
@@ -36,7 +50,7 @@ class AsgiServer:
         config = uvicorn.Config(app, ws="none", lifespan="off", log_config=None, access_log=False, **options)
         config.load()
         config.ssl = tls
-        self._server = _EventDrivenServer(config, close_timeout_s)
+        self._server = _EventDrivenServer(config, close_timeout_s, acceptor)
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -61,11 +75,19 @@ class AsgiServer:
 class _EventDrivenServer(uvicorn.Server):
     """Waits on events where uvicorn polls ten times a second, which would wake an idle node."""
 
-    def __init__(self, config: uvicorn.Config, close_timeout_s: float) -> None:
+    def __init__(self, config: uvicorn.Config, close_timeout_s: float, acceptor: Acceptor | None) -> None:
         super().__init__(config)
+        self._acceptor = acceptor
         self._close_timeout_s = close_timeout_s
         self.exit_requested = asyncio.Event()
         self.ready = asyncio.Event()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets if self._acceptor is None else [])
+        if self._acceptor is not None and sockets:
+            protocol: Any = self.config.http_protocol_class
+            factory = partial(protocol, config=self.config, server_state=self.server_state, app_state={})
+            self._acceptor.serve(sockets[0], factory, self.config.ssl)
 
     async def main_loop(self) -> None:
         self.config.date_header = False  # uvicorn refreshes it while polling, so it would go stale
@@ -74,6 +96,8 @@ class _EventDrivenServer(uvicorn.Server):
         await self.exit_requested.wait()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        if self._acceptor is not None:
+            self._acceptor.close()
         for server in self.servers:
             server.close()
         for listener in sockets or ():

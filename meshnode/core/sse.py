@@ -9,6 +9,7 @@ from meshnode.errors import RemoteError
 MAX_EVENT_BYTES = 16 * 1024 * 1024
 DONE = b"[DONE]"  # the data of the last event of a chat
 DONE_EVENT = b"data: [DONE]\n\n"
+_CR = ord("\r")
 
 
 class SseParser:
@@ -22,6 +23,9 @@ class SseParser:
     def feed(self, chunk: bytes) -> list[bytes]:
         """Return the events that this chunk completes. Raises RemoteError for an oversized event."""
         text = self._rest + chunk if self._rest else chunk
+        if text.find(b"\n\n") + 2 == len(text) > 1 and _CR not in text:  # usually a chunk is one event
+            self._rest = b""
+            return [text]
         found = []
         begin = 0
         while (end := _end_of(text, begin)) > 0:

@@ -19,7 +19,7 @@ from meshnode.models.translation import anthropic_to_chat, responses_output, res
 from meshnode.models.translation.reasoning import without_foreign_reasoning
 from meshnode.models.translation.responses_tools import ResponsesTools
 from meshnode.models.translation.standard_chat import adapt_to_rejection, to_standard_chat, with_completion_tokens
-from meshnode.models.translation.stream import TranslatedStream, Translator
+from meshnode.models.translation.stream import TranslationFilter, Translator
 from meshnode.models.upstream_errors import error_of
 
 IGNORED_TOOLS = "x-meshnode-ignored-tools"
@@ -93,7 +93,7 @@ class _ChatFallback:
         if call.form == "responses" and (ignored := ResponsesTools(request).ignored):
             answer.headers = {**answer.headers, IGNORED_TOOLS: ", ".join(ignored)}
         if answer.body is None:
-            answer.through(lambda chunks: TranslatedStream(chunks, converters.events(request)))
+            answer.chunks.add(TranslationFilter(converters.events(request)))
         elif answer.status < 400:
             answer.body = encode(converters.from_chat(object_of(answer.body), request))
         elif call.form == "messages":

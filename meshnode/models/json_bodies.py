@@ -10,7 +10,7 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 
-_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _object = msgspec.json.Decoder(dict[str, Any]).decode
 encode = msgspec.json.Encoder().encode
 
@@ -18,7 +18,7 @@ encode = msgspec.json.Encoder().encode
 def fields_of(body: bytes) -> dict[str, msgspec.Raw]:
     """Return a JSON object's fields as raw bytes. Raises InvalidInput."""
     try:
-        return _fields(body)
+        return decode_fields(body)
     except UNDECODABLE as error:
         raise InvalidInput(f"the body of a model request must be a JSON object: {error}") from None
 

@@ -13,10 +13,16 @@ nothing is retried after the first token.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import cached_property
 from typing import Literal, Protocol, TypeAlias
 
 import msgspec
+
+from meshnode.models.json_bodies import fields_of
+from meshnode.models.response_stream import ByteStream, CompletionCallback, ResponseStream
+from meshnode.models.usage_types import Usage as Usage
+from meshnode.models.usage_types import UsageDetails as UsageDetails
 
 #: A request's API format, which determines its path under /v1.
 Form: TypeAlias = Literal["chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens"]
@@ -36,36 +42,6 @@ INPUT_ONLY: frozenset[Form] = frozenset({"embeddings", "rerank", "count_tokens"}
 ANTHROPIC_FORMS: frozenset[Form] = frozenset({"messages", "count_tokens"})
 
 
-class UsageDetails(msgspec.Struct, omit_defaults=True):
-    """The parts of a response that affect its price, besides the token totals."""
-
-    written: int = 0  # prompt tokens written to the prompt cache
-    written_1h: int = 0  # the part of `written` that is cached for an hour
-    media: dict[str, int] = {}  # parts of the totals: "input_audio", "cached_video", "output_image", …
-    web_searches: int = 0
-    file_searches: int = 0
-    tier: str = ""  # the service tier; empty for the standard one
-    us_only: bool = False
-    billed_usd: float = 0.0  # the cost that the server states
-    steps: list[tuple[str, Usage]] = []  # inference outside the totals, with its model if that differs
-    response_id: str = ""
-
-
-class Usage(msgspec.Struct, array_like=True):
-    """Token usage reported by the server. cached: the part of `prompt` served from its prompt cache.
-
-    estimated: the response ended before usage was reported, so tokens were counted in transit. money: the cost in
-    nanodollars, or None if unknown. details: only set until the serving node has priced the response.
-    """
-
-    prompt: int = 0
-    completion: int = 0
-    cached: int = 0
-    estimated: bool = False
-    money: int | None = None
-    details: UsageDetails | None = None
-
-
 class Origin(msgspec.Struct, array_like=True, frozen=True):
     """A request's attribution, used for limits and spend reports. Empty fields are unknown.
 
@@ -81,7 +57,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     mark: str = ""
 
 
-class Call(msgspec.Struct, array_like=True, frozen=True):
+class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     """A request to a model.
 
     model: its name in the mesh. body: JSON. stream: whether to respond with server-sent events.
@@ -101,33 +77,19 @@ class Call(msgspec.Struct, array_like=True, frozen=True):
     reuse: bool | None = None
     cache_control: str = ""
 
-
-class ByteStream(Protocol):
-    """A byte stream that must be read to the end or closed. Closing it stops the server."""
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        """Return self."""
-        ...
-
-    async def __anext__(self) -> bytes:
-        """Wait for and return the next bytes."""
-        ...
-
-    async def aclose(self) -> None:
-        """Close the stream. Safe to call repeatedly and after the end."""
-        ...
+    @cached_property
+    def fields(self) -> Mapping[str, msgspec.Raw]:
+        """The body's top-level fields, undecoded. Use these rather than parse the body again. Raises InvalidInput."""
+        return fields_of(self.body)
 
 
 class Chunks(ByteStream, Protocol):
-    """A streamed response body with token usage."""
+    """A streamed response body with token usage, as a provider plugin returns it."""
 
     @property
     def usage(self) -> Usage | None:
         """Token usage so far, if known."""
         ...
-
-
-CompletionCallback: TypeAlias = Callable[[BaseException | None, Usage | None], None]
 
 
 class Answer:
@@ -144,7 +106,7 @@ class Answer:
         status: int,
         body: bytes | None = None,
         *,
-        chunks: Chunks | None = None,
+        chunks: ByteStream | None = None,
         headers: Mapping[str, str] | None = None,
         usage: Usage | None = None,
         endpoint: str = "",
@@ -155,14 +117,14 @@ class Answer:
         self.headers = headers if headers is not None else {}
         self._usage = usage
         self.endpoint = endpoint
-        self._read = None if chunks is None else TrackedStream(chunks)
+        self._read = chunks if chunks is None or isinstance(chunks, ResponseStream) else ResponseStream(chunks)
 
     @property
-    def chunks(self) -> Chunks:
+    def chunks(self) -> ResponseStream:
         """The body as a stream; a buffered body is a single chunk."""
         if self._read is None:
             assert self.body is not None
-            return _SingleChunk(self.body, self._usage)
+            return ResponseStream(_SingleChunk(self.body, self._usage))
         return self._read
 
     @property
@@ -182,9 +144,10 @@ class Answer:
             await self._read.aclose()
 
     def through(self, wrap: Callable[[Chunks], Chunks]) -> None:
-        """Pass a streamed response's chunks through a wrapper."""
-        assert self._read is not None
-        self._read.source = wrap(self._read.source)
+        """Wrap a streamed response's chunks. A filter (`chunks.add`) is faster, but cannot await."""
+        inner = self.chunks
+        self._read = ResponseStream(wrap(inner))
+        self._read.callbacks, inner.callbacks = inner.callbacks, []
 
     def when_read(self, callback: CompletionCallback) -> None:
         """Call `callback(error, usage)` once the response is fully read, fails, is closed or is garbage-collected.
@@ -192,65 +155,16 @@ class Answer:
         For a buffered response the call is immediate. Middleware uses this to release resources. The callback must not
         reference the response, or an abandoned response would stay alive.
         """
-        if self._read is None or self._read.done:
+        if self._read is None or self._read.is_done:
             callback(None, self.usage)
         else:
             self._read.callbacks.append(callback)
-
-
-class TrackedStream:
-    """A response stream that runs callbacks when it ends."""
-
-    __slots__ = ("callbacks", "done", "source")
-
-    def __init__(self, source: Chunks) -> None:
-        self.source = source
-        self.done = False
-        self.callbacks: list[CompletionCallback] = []
-
-    @property
-    def usage(self) -> Usage | None:
-        """The source's token usage."""
-        return self.source.usage
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        try:
-            return await self.source.__anext__()
-        except StopAsyncIteration:
-            self._end(None)
-            raise
-        except Exception as error:
-            self._end(error)
-            raise
-
-    async def aclose(self) -> None:
-        """Close the source and run the callbacks."""
-        try:
-            await self.source.aclose()
-        finally:
-            self._end(None)
-
-    def __del__(self) -> None:
-        self._end(None)
-
-    def _end(self, error: BaseException | None) -> None:
-        if not self.done:
-            self.done = True
-            for callback in self.callbacks:
-                callback(error, self.source.usage)
-            self.callbacks.clear()
 
 
 class _SingleChunk:
     def __init__(self, body: bytes, usage: Usage | None) -> None:
         self._body: bytes | None = body
         self.usage = usage
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
 
     async def __anext__(self) -> bytes:
         body, self._body = self._body, None

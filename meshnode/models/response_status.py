@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -24,6 +25,16 @@ _PINGS = frozenset({"ping", "keepalive"})
 _PREAMBLE = frozenset({"message_start", "response.created", "response.queued", "response.in_progress"})
 _BLOCK_STARTS = frozenset({"content_block_start", "response.output_item.added"})
 _UNEXPLAINED = {"message": "the model server reported an error without details"}
+
+# Once output is flowing, only an event that matches can change the status, and others are not parsed. Quotes in
+# generated text are escaped, so they do not match.
+_STATUS_FIELDS = (
+    rb'error"(?!\s*:\s*null)|failed"|finish_?[rR]eason"\s*:\s*"|blockReason|message_stop|content_block_start'
+    rb'|response\.(?!\w+\.delta")'
+)
+_NOTABLE_WITH_CHOICES = re.compile(rb'"(?:%b|index"\s*:\s*[1-9])' % _STATUS_FIELDS).search
+_NOTABLE_WITHOUT_CHOICES = re.compile(rb'"(?:%b|choices|candidates)' % _STATUS_FIELDS).search
+_DELTA_STARTS = (b"data: {", b"data:{", b"event: content_block_delta", b"event: response.")
 
 
 class _Choice(msgspec.Struct):
@@ -83,6 +94,10 @@ class StreamStatus:
 
     def update(self, event: bytes) -> None:
         """Account for the next event."""
+        if not self.is_thinking and event.startswith(_DELTA_STARTS):
+            is_notable = _NOTABLE_WITH_CHOICES if 0 in self._finished else _NOTABLE_WITHOUT_CHOICES
+            if not is_notable(event):
+                return
         data = data_of(event)
         if event.startswith(b"error:"):  # llama.cpp
             self.error = _as_error_body(event.removeprefix(b"error:").strip())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
 
@@ -17,7 +17,8 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Request
-from meshnode.models.request_types import Answer, Call, Chunks, Usage
+from meshnode.models.request_types import Answer, Call
+from meshnode.models.response_stream import EventFilter
 
 MAX_IDS = 32_768  # per endpoint
 _ID = re.compile(rb'"id":\s*"([^"\\]+)"')  # quotes in generated text are escaped, so they do not match
@@ -83,7 +84,7 @@ class IssuedIds:
     def track(self, response: Answer, model: str) -> None:
         """Record the ids in a response before the client sees them."""
         if response.body is None:
-            response.through(lambda chunks: ObservedStream(chunks, partial(self._record, model)))
+            response.chunks.add(EventObserver(partial(self._record, model)))
         elif response.status < 300:
             self._record(model, response.body)
 
@@ -95,26 +96,13 @@ class IssuedIds:
                 self._models.popitem(last=False)
 
 
-class ObservedStream:
-    """A stream that passes each chunk to `observe` before returning it."""
+class EventObserver(EventFilter):
+    """Shows each event of a stream to `observe` before the client receives it."""
 
-    def __init__(self, source: Chunks, observe: Callable[[bytes], None]) -> None:
-        self._source = source
+    def __init__(self, observe: Callable[[bytes], None]) -> None:
         self._observe = observe
 
-    @property
-    def usage(self) -> Usage | None:
-        """The source's token usage."""
-        return self._source.usage
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        chunk = await self._source.__anext__()
-        self._observe(chunk)
-        return chunk
-
-    async def aclose(self) -> None:
-        """Close the source."""
-        await self._source.aclose()
+    def feed(self, event: bytes, output: list[bytes]) -> None:
+        """Observe and forward an event."""
+        self._observe(event)
+        output.append(event)

@@ -12,19 +12,21 @@ A counter of an unexpected type is ignored, so that it cannot fail an otherwise 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import re
 from typing import Any
 
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import SseParser, data_of
-from meshnode.models.request_types import ByteStream, Usage, UsageDetails
+from meshnode.core.sse import data_of
+from meshnode.models.response_stream import EventFilter
+from meshnode.models.usage_types import Usage, UsageDetails
 
 _MAX_COUNT = 1 << 32
 _STANDARD_TIERS = ("default", "standard", "auto", "on_demand")
 _NO_DETAILS = UsageDetails()
 _MODALITIES = ("audio", "image", "video")
+_HAS_USAGE = re.compile(rb'"(?:usage(?!"\s*:\s*null)|candidates")').search
 
 
 class _Payload(msgspec.Struct, rename={"metadata": "usageMetadata"}):
@@ -156,71 +158,61 @@ def _gemini_usage(counters: dict[str, Any], searches: int) -> Usage | None:
     return Usage(prompt, completion, cached, details=None if details == _NO_DETAILS else details)
 
 
-class UsageCountingStream:
-    """A stream that counts tokens in transit.
+class UsageCounter(EventFilter):
+    """Counts a stream's tokens in transit.
 
     show: whether the client requested usage. If not, usage-only chat events are dropped.
     """
 
-    def __init__(self, source: ByteStream, *, show: bool) -> None:
-        self._source = source
+    usage: Usage
+
+    def __init__(self, *, show: bool) -> None:
         self._show = show
-        self._events = SseParser()
-        self._usage = Usage(estimated=True)
+        self.usage = Usage(estimated=True)
         self._counters: dict[str, Any] = {}  # Anthropic spreads them over two events
         self._searches = 0
         self._is_finished = False
 
-    @property
-    def usage(self) -> Usage:
-        """The usage so far. A count taken before translation has precedence, because it has the vendor's details."""
-        return getattr(self._source, "usage", None) or self._usage
+    def feed(self, event: bytes, output: list[bytes]) -> None:
+        """Count an event's tokens."""
+        if not _HAS_USAGE(event):
+            self._estimate(event)
+        elif not self._read_usage(event):
+            return
+        output.append(event)
 
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
+    def end(self, rest: bytes, output: list[bytes]) -> None:
+        """Treat the last running total as final."""
+        super().end(rest, output)
+        if self._counters.get("completion_tokens"):
+            self.usage.estimated = False
 
-    async def __anext__(self) -> bytes:
-        while True:
-            try:
-                piece = await self._source.__anext__()
-            except StopAsyncIteration:
-                if rest := self._events.rest():
-                    self._take(rest)
-                    return rest
-                if self._counters.get("completion_tokens"):
-                    self._usage.estimated = False  # the last running total is final
-                raise
-            if passing := b"".join([event for event in self._events.feed(piece) if self._take(event)]):
-                return passing
+    def _estimate(self, event: bytes) -> None:
+        if self.usage.estimated:
+            if self._counters and event.rstrip().endswith(b"[DONE]"):
+                self.usage.estimated = False
+            elif event.find(b'"delta"') >= 0 and "completion_tokens" not in self._counters:
+                self.usage.completion += 1  # nearly every server sends one token per event
 
-    async def aclose(self) -> None:
-        """Close the source."""
-        await self._source.aclose()
-
-    def _take(self, event: bytes) -> bool:
-        """Count an event's tokens, and return whether to forward it."""
-        if b'"usage' in event or b'"candidates"' in event:
-            try:
-                decoded = _decode_event(data_of(event))
-            except UNDECODABLE:
-                return True
-            if decoded.metadata or decoded.candidates:
-                self._take_gemini(decoded)
-                return True
-            holder = decoded if decoded.usage is not None else decoded.response or decoded.message
-            if holder is not None and holder.usage is not None:
-                self._counters |= {name: value for name, value in _object(holder.usage).items() if value}
-                if (usage := _usage(self._counters, holder)) is not None:
-                    # Neither message_start nor a running total beside unfinished text is final.
-                    is_running = bool(decoded.choices) and b'"finish_reason":"' not in event.replace(b" ", b"")
-                    usage.estimated = decoded.message is not None or is_running
-                    self._usage = usage
-                return self._show or bool(decoded.choices) or decoded.choices is None
-        if self._usage.estimated:
-            if self._counters and data_of(event) == b"[DONE]":
-                self._usage.estimated = False
-            elif b'"delta"' in event and "completion_tokens" not in self._counters:
-                self._usage.completion += 1  # nearly every server sends one token per event
+    def _read_usage(self, event: bytes) -> bool:
+        """Parse an event that may report usage, and return whether to forward it."""
+        try:
+            decoded = _decode_event(data_of(event))
+        except UNDECODABLE:
+            return True
+        if decoded.metadata or decoded.candidates:
+            self._take_gemini(decoded)
+            return True
+        holder = decoded if decoded.usage is not None else decoded.response or decoded.message
+        if holder is not None and holder.usage is not None:
+            self._counters |= {name: value for name, value in _object(holder.usage).items() if value}
+            if (usage := _usage(self._counters, holder)) is not None:
+                # Neither message_start nor a running total beside unfinished text is final.
+                is_running = bool(decoded.choices) and b'"finish_reason":"' not in event.replace(b" ", b"")
+                usage.estimated = decoded.message is not None or is_running
+                self.usage = usage
+            return self._show or bool(decoded.choices) or decoded.choices is None
+        self._estimate(event)
         return True
 
     def _take_gemini(self, event: _Event) -> None:
@@ -230,4 +222,4 @@ class UsageCountingStream:
         self._is_finished |= any(one.get("finishReason") for one in candidates)
         if (usage := _gemini_usage(self._counters, self._searches)) is not None:
             usage.estimated = bool(candidates) and not self._is_finished
-            self._usage = usage
+            self.usage = usage

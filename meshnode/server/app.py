@@ -24,10 +24,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.core.text.redaction import hide_secrets
-from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
+from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, Overloaded
 from meshnode.server.access_control import AccessControl, GatewayApp
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.cancellation import Cancellable
+from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.credentials import Credentials
 from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.health import why_not_ready
@@ -57,7 +58,7 @@ from meshnode.server.staleness import StaleHeader
 from meshnode.server.status.mesh_status import LiveMeshStatus
 
 MAX_CALL_BYTES = 16 * 1024 * 1024
-_WHILE_JOINING = ("/healthz", "/readyz")
+_PROBES = ("/healthz", "/readyz")
 
 log = structlog.get_logger("meshnode.http")
 
@@ -124,7 +125,7 @@ def build(
         exception_handlers={MeshError: _on_mesh_error, HTTPException: _on_http_error, Exception: _on_crash},
     )
     return AccessControl(
-        _RequireJoined(node, app),
+        _AdmissionControl(node, app),
         credentials,
         routes=app.routes,
         open_reads=node.config.http_read == "open",
@@ -197,20 +198,32 @@ class _Routes:
         return json_response({"leaving": self._node.ready["name"], "pid": self._node.ready["pid"]}, 202)
 
 
-class _RequireJoined:
-    """Middleware that serves only the liveness and readiness probes while the node is joining."""
+class _AdmissionControl:
+    """Middleware that serves only the liveness and readiness probes while the node is joining or overloaded."""
 
     def __init__(self, node: ServedNode, app: ASGIApp) -> None:
         self._node = node
+        self._limiter = RequestLimiter(capacity().api_requests)
         self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Forward the request, or respond with 503 and the reason."""
-        if scope["type"] == "http" and self._node.standing == "joining" and scope["path"] not in _WHILE_JOINING:
+        """Forward the request, or respond with 503 or 429 and the reason."""
+        if scope["path"] in _PROBES:
+            await self.app(scope, receive, send)
+            return
+        if self._node.standing == "joining":
             refusal = error_response("starting", str(why_not_ready(self._node)), 503, retry_after_s=1.0)
             await refusal(scope, receive, send)
-        else:
+            return
+        try:
+            admission = scope["admission"] = self._limiter.admit()
+        except Overloaded as error:
+            await mesh_error_response(error)(scope, receive, send)
+            return
+        try:
             await self.app(scope, receive, send)
+        finally:
+            admission.release()
 
 
 class _ShutdownErrors:
@@ -245,7 +258,7 @@ async def _on_mesh_error(_: Request, error: Any) -> Response:
 
 
 async def _on_http_error(_: Request, error: Any) -> Response:
-    codes = {404: "not_found", 405: "method_not_allowed"}
+    codes = {404: "not_found", 405: "method_not_allowed", 408: "too_slow"}
     return error_response(codes.get(error.status_code, "http_error"), error.detail, error.status_code)
 
 

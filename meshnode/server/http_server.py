@@ -5,15 +5,17 @@ from __future__ import annotations
 import errno
 import socket
 import ssl
+from functools import partial
 
 from starlette.types import ASGIApp
 
 from meshnode.core.addresses import join_address
 from meshnode.core.asgi_server import AsgiServer
 from meshnode.errors import ConfigError
+from meshnode.server.capacity import capacity
+from meshnode.server.connections import Connections
 from meshnode.server.http_protocol import HttpServerProtocol
 
-MAX_CONNECTIONS = 1024
 CLOSE_TIMEOUT_S = 1
 
 
@@ -21,16 +23,17 @@ class HttpServer(AsgiServer):
     """Serves an app with the node's HTTP protocol and connection limit."""
 
     def __init__(self, app: ASGIApp, listener: socket.socket, tls: ssl.SSLContext | None = None) -> None:
+        connections = Connections(capacity().connections)
         super().__init__(
             app,
             listener,
             close_timeout_s=CLOSE_TIMEOUT_S,
             tls=tls,
-            http=HttpServerProtocol,
+            acceptor=connections,
+            http=partial(HttpServerProtocol, connections),
             log_level="error",  # log crashes, but not every malformed request
             proxy_headers=False,
             server_header=False,
-            limit_concurrency=MAX_CONNECTIONS,
         )
 
 

@@ -1,17 +1,57 @@
-"""Reading a request's body, up to a limit."""
+"""Reads a request's body, within limits on its size, its duration and the memory of all bodies together."""
 
 from __future__ import annotations
 
-from starlette.requests import Request
+import asyncio
 
-from meshnode.errors import TooLarge
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.types import Receive
+
+from meshnode.errors import InvalidInput, TooLarge
+from meshnode.server.capacity import Admission
+from meshnode.server.gateway.error_formats import Refused, status_of
+
+BODY_TIMEOUT_S = 120.0
+BODY_SILENCE_S = 20.0
 
 
 async def read_body(request: Request, limit: int) -> bytes:
-    """The whole body; raises TooLarge as soon as it exceeds `limit` bytes."""
-    parts = bytearray()
-    async for chunk in request.stream():
-        parts += chunk
-        if len(parts) > limit:
-            raise TooLarge(f"the body exceeds {limit} bytes; send large data through `evaluate`, which streams")
-    return bytes(parts)
+    """Return the body of a request to an API route. Raises as `receive_body` does."""
+    length = int(request.headers.get("content-length", 0))
+    try:
+        return await receive_body(request.receive, request.scope["admission"], length, limit)
+    except Refused as error:
+        raise HTTPException(status_of(error), str(error)) from None
+
+
+async def receive_body(receive: Receive, admission: Admission, length: int, limit: int) -> bytes:
+    """Return a whole body, whose declared `length` is 0 if unknown. Raises TooLarge, Overloaded or Refused (408).
+
+    After an error, the connection discards the rest of the body.
+    """
+    _reserve(admission, length, limit)
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + BODY_TIMEOUT_S
+    parts, size = [], 0
+    while True:
+        try:
+            async with asyncio.timeout_at(min(deadline, loop.time() + BODY_SILENCE_S)):
+                message = await receive()
+        except TimeoutError:
+            limits = f"{BODY_TIMEOUT_S:g} s, without pauses of {BODY_SILENCE_S:g} s"
+            raise Refused("too_slow", f"the body must arrive within {limits}") from None
+        if message["type"] == "http.disconnect":
+            raise InvalidInput("the client disconnected before it had sent the body")
+        parts.append(message.get("body", b""))
+        size += len(parts[-1])
+        if size > length:
+            _reserve(admission, size, limit)
+        if not message.get("more_body"):
+            return b"".join(parts)
+
+
+def _reserve(admission: Admission, size: int, limit: int) -> None:
+    if size > limit:
+        raise TooLarge(f"the body exceeds {limit:,} bytes; send a smaller request")
+    admission.reserve(size)

@@ -6,6 +6,6 @@ plain_transport    direct plain HTTP, at a fraction of the CPU time (`python -m 
 """
 
 from meshnode.models.http_client.pool import HttpConnectionPool
-from meshnode.models.http_client.responses import ResponseBodyStream, UpstreamResponse
+from meshnode.models.http_client.responses import UpstreamResponse
 
-__all__ = ["HttpConnectionPool", "ResponseBodyStream", "UpstreamResponse"]
+__all__ = ["HttpConnectionPool", "UpstreamResponse"]

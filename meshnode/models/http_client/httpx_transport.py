@@ -13,13 +13,8 @@ from socksio import SOCKSError
 
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.billable import mark_reached
-from meshnode.models.http_client.responses import (
-    IDLE_S,
-    MAX_BODY_BYTES,
-    ResponseBodyStream,
-    UpstreamResponse,
-    is_event_stream,
-)
+from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
+from meshnode.models.response_stream import PushSource
 
 _ERRORS = (httpx2.HTTPError, SOCKSError, OSError)
 
@@ -100,10 +95,10 @@ class HttpxTransport:
 
 
 class _StreamReader:
-    """Feeds a `ResponseBodyStream` from its own task, so that cancelling one read does not break the stream."""
+    """Feeds a `PushSource` from its own task, so that cancelling one read does not break the stream."""
 
     def __init__(self, response: httpx2.Response, origin: str) -> None:
-        self.stream = ResponseBodyStream(self)
+        self.stream = PushSource(self)
         self._resumed = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._read(response, origin))
 
@@ -120,7 +115,7 @@ class _StreamReader:
         failure: MeshError | None = RemoteError(f"the connection to {origin} was closed", code="broken_off")
         try:
             async for chunk in response.aiter_bytes():
-                if not self.stream.feed([chunk]):
+                if not self.stream.feed(chunk):
                     self._resumed.clear()
                     await self._resumed.wait()
             failure = None

@@ -9,20 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from urllib.parse import SplitResult
 
 import httptools
 
 from meshnode.errors import MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.billable import mark_reached
-from meshnode.models.http_client.responses import (
-    IDLE_S,
-    MAX_BODY_BYTES,
-    ResponseBodyStream,
-    UpstreamResponse,
-    is_event_stream,
-)
+from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
+from meshnode.models.response_stream import PushSource
 
 MAX_HEAD_BYTES = 64 * 1024
 STALE_S = 0.25  # a reused connection that closes this soon, with no response, was already being closed
@@ -36,7 +31,7 @@ class HttpConnection(asyncio.Protocol):
         self._parser = httptools.HttpResponseParser(self)
         self._transport: asyncio.Transport | None = None
         self._reply: asyncio.Future[UpstreamResponse] | None = None  # resolved by the first chunk or the full body
-        self._stream: ResponseBodyStream | None = None
+        self._stream: PushSource | None = None
         self._status = 0
         self._headers: dict[str, str] = {}
         self._in_head = False
@@ -56,7 +51,7 @@ class HttpConnection(asyncio.Protocol):
         """Whether the connection is still open."""
         return self._transport is not None and not self._transport.is_closing()
 
-    def send(self, request: bytes, reply: asyncio.Future[UpstreamResponse]) -> None:
+    def send(self, request: Sequence[bytes], reply: asyncio.Future[UpstreamResponse]) -> None:
         """Send a request and resolve `reply` with the response."""
         assert self._transport is not None
         self._reply, self._stream = reply, None
@@ -65,7 +60,7 @@ class HttpConnection(asyncio.Protocol):
         self._head_bytes = self._body_bytes = 0
         self._in_head, self._ends_by_closing = True, False
         self._in_flight, self._complete, self.received_data = True, False, False
-        self._transport.write(request)
+        self._transport.writelines(request)
 
     def abort(self) -> None:
         """Close the connection immediately, dropping any in-flight request."""
@@ -104,10 +99,12 @@ class HttpConnection(asyncio.Protocol):
                 self._fail(TooLarge(f"{self._server.origin} sent more than {MAX_HEAD_BYTES} bytes of headers"))
             return
         if self._stream is not None and self._body:
-            if not self._stream.feed(self._body) and not self._complete and self._transport is not None:
-                self._transport.pause_reading()
+            chunk = b"".join(self._body)
             self._body.clear()
-            self._resolve(None, self._stream)
+            if not self._stream.feed(chunk) and not self._complete and self._transport is not None:
+                self._transport.pause_reading()
+            if self._reply is not None:
+                self._resolve(None, self._stream)
         if self._complete:
             self._finish(keep=self._keep_alive)
 
@@ -143,7 +140,7 @@ class HttpConnection(asyncio.Protocol):
         is_compressed = headers.get("content-encoding", "").lower() in ("gzip", "deflate")
         self._inflater = zlib.decompressobj(32 + zlib.MAX_WBITS) if is_compressed else None
         if is_event_stream(self._status, headers):
-            self._stream = ResponseBodyStream(self)
+            self._stream = PushSource(self)
 
     def on_body(self, body: bytes) -> None:
         """Buffer a body chunk, enforcing the size limit."""
@@ -166,7 +163,7 @@ class HttpConnection(asyncio.Protocol):
 
     # Internals.
 
-    def _resolve(self, body: bytes | None, stream: ResponseBodyStream | None) -> None:
+    def _resolve(self, body: bytes | None, stream: PushSource | None) -> None:
         reply, self._reply = self._reply, None
         if reply is not None and not reply.done():
             reply.set_result(UpstreamResponse(self._status, self._headers, body, stream))
@@ -211,7 +208,7 @@ class PlainTransport:
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         length = f"content-length: {len(body)}\r\n" if method == "POST" else ""
         head = f"{method} {url.removeprefix(self.origin)} HTTP/1.1\r\n{self._fixed_headers}{length}{lines}\r\n"
-        request = head.encode("latin-1", "replace") + body
+        request = [head.encode("latin-1", "replace"), body] if body else [head.encode("latin-1", "replace")]
         if (connection := self._take_idle()) is not None:
             loop = asyncio.get_running_loop()
             sent_at = loop.time()
@@ -228,7 +225,7 @@ class PlainTransport:
         for connection in list(self._connections):
             connection.abort()
 
-    async def _send(self, connection: HttpConnection, request: bytes) -> UpstreamResponse:
+    async def _send(self, connection: HttpConnection, request: Sequence[bytes]) -> UpstreamResponse:
         if not connection.usable:
             raise Unreachable(f"{self.origin} closed the connection before the request was sent")
         reply: asyncio.Future[UpstreamResponse] = asyncio.get_running_loop().create_future()

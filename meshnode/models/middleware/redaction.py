@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncIterator
 from typing import Any
 
-from meshnode.core.sse import SseParser, data_of
+from meshnode.core.sse import data_of
 from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import MeshError
-from meshnode.models.request_types import Answer, Backend, Call, Chunks, Usage
+from meshnode.models.request_types import Answer, Backend, Call
+from meshnode.models.response_stream import EventFilter
 
 # Quotes in generated text are escaped, so they do not match.
 _ERROR_FIELD = re.compile(rb'"(?:errors?|detail)"(?!\s*:\s*null)')
@@ -34,7 +34,7 @@ def with_redaction(backend: Backend) -> Backend:
         redact = current_redaction().known_values
         response.headers = {name: redact(value) for name, value in response.headers.items()}
         if response.body is None:
-            response.through(_RedactedStream)
+            response.chunks.add(_RedactionFilter())
         elif response.status >= 300 or _ERROR_FIELD.search(response.body):
             response.body = _redact_body(response.body, has_output=response.status < 300)
         return response
@@ -42,43 +42,20 @@ def with_redaction(backend: Backend) -> Backend:
     return request
 
 
-class _RedactedStream:
-    """Passes on complete events only, so that a key split across two chunks is found."""
+class _RedactionFilter(EventFilter):
+    """Sees complete events, so that a key split across two chunks is found."""
 
-    def __init__(self, source: Chunks) -> None:
-        self._source = source
-        self._events = SseParser()
+    def feed(self, event: bytes, output: list[bytes]) -> None:
+        is_error = _ERROR_FIELD.search(event) or (event.find(b"error") >= 0 and _ERROR_EVENT.search(event))
+        output.append(_redact_event(event) if is_error else event)
 
-    @property
-    def usage(self) -> Usage | None:
-        """The source's token counts."""
-        return self._source.usage
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        while True:
-            try:
-                chunk = await self._source.__anext__()
-            except StopAsyncIteration:
-                if rest := self._events.rest():
-                    return _redact_event(rest)
-                raise
-            except MeshError as error:
-                error.args = (redacted_message(error),)
-                raise
-            if events := self._events.feed(chunk):
-                return b"".join(map(_redact_event, events))
-
-    async def aclose(self) -> None:
-        """Close the source."""
-        await self._source.aclose()
+    def on_error(self, error: Exception) -> Exception:
+        if isinstance(error, MeshError):
+            error.args = (redacted_message(error),)
+        return error
 
 
 def _redact_event(event: bytes) -> bytes:
-    if not _ERROR_FIELD.search(event) and not (b"error" in event and _ERROR_EVENT.search(event)):
-        return event
     data = data_of(event)
     if data and data in event:
         return event.replace(data, _redact_body(data, has_output=True))

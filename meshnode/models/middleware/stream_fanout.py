@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+import weakref
+from collections.abc import Callable
 
 from meshnode.models.request_types import Answer, Usage
+from meshnode.models.response_stream import PushSource
 
 
 class Fanout:
@@ -20,85 +22,50 @@ class Fanout:
         self._chunks: list[bytes] = []
         self._error: BaseException | None = None
         self._ended = False
-        self._readers = 0
-        self._grown = asyncio.Event()
+        self._readers: list[weakref.ref[PushSource]] = []  # weak, so that a dropped reader leaves
+        self._open_readers = 0
         self._reading = asyncio.get_running_loop().create_task(self._read())
 
     def reader(self) -> Answer:
         """Return a copy of the response for a new reader."""
-        self._readers += 1
-        answer = self._answer
-        return Answer(answer.status, chunks=_Reader(self), headers=answer.headers, endpoint=answer.endpoint)
+        source, answer = PushSource(self), self._answer
+        self._open_readers += 1
+        self._readers.append(weakref.ref(source))
+        source.usage = answer.usage
+        if self._chunks:
+            source.feed(b"".join(self._chunks))
+        if self._ended:
+            source.end(self._error)
+        return Answer(answer.status, chunks=source, headers=answer.headers, endpoint=answer.endpoint)
 
-    @property
-    def usage(self) -> Usage | None:
-        """Token usage so far."""
-        return self._answer.usage
+    def resume(self) -> None:
+        """Do nothing: a slow reader never pauses the stream, which is buffered whole."""
 
-    async def chunk(self, at: int) -> bytes | None:
-        """Wait for the chunk at this index. Return None past the end."""
-        while at >= len(self._chunks):
-            if self._error is not None:
-                raise self._error
-            if self._ended:
-                return None
-            await self._grown.wait()
-        return self._chunks[at]
-
-    def left(self) -> None:
+    def abort(self) -> None:
         """Unregister a reader."""
-        self._readers -= 1
-        if not self._readers:
+        self._open_readers -= 1
+        if not self._open_readers:
             self._reading.cancel()
 
     async def _read(self) -> None:
         chunks, body = self._answer.chunks, None
         try:
-            async for chunk in chunks:
-                self._chunks.append(chunk)
-                self._wake()
+            await chunks.pipe(self._publish)
             body = b"".join(self._chunks)
         except Exception as error:
             self._error = error
         finally:
             self._ended = True
-            self._on_done(body, self.usage)
-            self._wake()
+            self._on_done(body, chunks.usage)
+            for reader in self._readers:
+                if (source := reader()) is not None:
+                    source.usage = chunks.usage
+                    source.end(self._error)
             await chunks.aclose()
 
-    def _wake(self) -> None:
-        self._grown.set()
-        self._grown = asyncio.Event()
-
-
-class _Reader:
-    def __init__(self, source: Fanout) -> None:
-        self._source: Fanout | None = source
-        self._at = 0
-        self.usage: Usage | None = None
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        if self._source is None:
-            raise StopAsyncIteration
-        chunk = await self._source.chunk(self._at)
-        self.usage = self._source.usage
-        if chunk is None:
-            self._leave()
-            raise StopAsyncIteration
-        self._at += 1
-        return chunk
-
-    async def aclose(self) -> None:
-        """Close this reader without affecting the others."""
-        self._leave()
-
-    def __del__(self) -> None:
-        self._leave()
-
-    def _leave(self) -> None:
-        source, self._source = self._source, None
-        if source is not None:
-            source.left()
+    def _publish(self, chunk: bytes) -> bool:
+        self._chunks.append(chunk)
+        for reader in self._readers:
+            if (source := reader()) is not None:
+                source.feed(chunk)
+        return True

@@ -10,12 +10,12 @@ import msgspec
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
-from meshnode.models.json_bodies import encode, object_of, with_fields
-from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
+from meshnode.models.json_bodies import encode, object_of
+from meshnode.models.providers.http_responses import as_openai, buffered_response, streamed_response
 from meshnode.models.request_types import ANTHROPIC_FORMS, PATHS, Answer, Call, Form
-from meshnode.models.token_usage import UsageCountingStream
+from meshnode.models.token_usage import UsageCounter
 from meshnode.models.translation.chat_to_anthropic import MessagesToChatStream, to_chat, to_messages
-from meshnode.models.translation.stream import TranslatedStream
+from meshnode.models.translation.stream import TranslationFilter
 
 BASE = "https://api.anthropic.com/v1"
 VERSION = {"anthropic-version": "2023-06-01"}
@@ -45,20 +45,14 @@ class Anthropic:
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        reply = await self._post(call)
-        result = await open_stream(reply, _API)
-        if isinstance(result, Answer):
-            return result if call.form == "messages" else as_openai(result)
+        answer = await streamed_response(await self._post(call), _API)
         if call.form == "messages":
-            return Answer(
-                reply.status, chunks=UsageCountingStream(result, show=True), headers=forwarded_headers(reply.headers)
-            )
-        chunks = TranslatedStream(UsageCountingStream(result, show=True), MessagesToChatStream(), last=DONE_EVENT)
-        return Answer(
-            reply.status,
-            chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),
-            headers=forwarded_headers(reply.headers),
-        )
+            return answer
+        if answer.body is not None:
+            return as_openai(answer)
+        answer.chunks.add(TranslationFilter(MessagesToChatStream(), last=DONE_EVENT))
+        answer.chunks.add(UsageCounter(show=includes_usage(call.body)))
+        return answer
 
     async def embed(self, call: Call) -> Answer:
         """Unsupported, and never called because `forms` excludes embeddings."""
@@ -75,7 +69,7 @@ class Anthropic:
     async def _post(self, call: Call) -> UpstreamResponse:
         model = self._model or call.model
         if call.form in ANTHROPIC_FORMS:
-            body = with_fields(call.body, {"model": model})
+            body = encode({**call.fields, "model": model})
             return await self._server.post(PATHS[call.form], body, {**VERSION, **call.headers})
         body = encode(to_messages({**object_of(call.body), "model": model}))
         return await self._server.post("messages", body, VERSION)

@@ -10,9 +10,9 @@ from meshnode.core.sse import DONE_EVENT
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.anthropic import includes_usage
-from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
+from meshnode.models.providers.http_responses import as_openai, buffered_response, streamed_response
 from meshnode.models.request_types import Answer, Call, Form
-from meshnode.models.token_usage import UsageCountingStream
+from meshnode.models.token_usage import UsageCounter
 from meshnode.models.translation.chat_to_gemini import (
     GeminiToChatStream,
     from_embeddings,
@@ -20,7 +20,7 @@ from meshnode.models.translation.chat_to_gemini import (
     to_embeddings,
     to_gemini,
 )
-from meshnode.models.translation.stream import TranslatedStream
+from meshnode.models.translation.stream import TranslationFilter
 
 BASE = "https://generativelanguage.googleapis.com/v1beta"
 _API = "gemini"
@@ -47,20 +47,14 @@ class Gemini:
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        reply = await self._post(call, "streamGenerateContent?alt=sse")
-        result = await open_stream(reply, _API)
-        if isinstance(result, Answer):
-            return as_openai(result)
-        chunks = TranslatedStream(
-            UsageCountingStream(result, show=True),
-            GeminiToChatStream(self._name(call), object_of(call.body)),
-            last=DONE_EVENT,
+        answer = await streamed_response(await self._post(call, "streamGenerateContent?alt=sse"), _API)
+        if answer.body is not None:
+            return as_openai(answer)
+        answer.chunks.add(
+            TranslationFilter(GeminiToChatStream(self._name(call), object_of(call.body)), last=DONE_EVENT)
         )
-        return Answer(
-            reply.status,
-            chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),
-            headers=forwarded_headers(reply.headers),
-        )
+        answer.chunks.add(UsageCounter(show=includes_usage(call.body)))
+        return answer
 
     async def embed(self, call: Call) -> Answer:
         """Return embeddings for the input texts."""

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import SseParser
 from meshnode.errors import RemoteError
 from meshnode.models.billable import mark_reached
 from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode
-from meshnode.models.middleware.timeouts import stream_timer
-from meshnode.models.request_types import Answer, ByteStream, Usage
+from meshnode.models.request_types import Answer, Usage
 from meshnode.models.response_status import StreamStatus, embedded_error
-from meshnode.models.token_usage import UsageCountingStream, usage_in
+from meshnode.models.response_stream import EventFilter, ResponseStream
+from meshnode.models.stream_timer import StreamTimer, current_timer
+from meshnode.models.token_usage import UsageCounter, usage_in
 from meshnode.models.upstream_errors import error_of, status_of_error, with_retry_headers
 
 #: Opening events and pings are withheld this long at most, so that the client's own timeouts do not expire.
@@ -51,26 +51,43 @@ def buffered_response(reply: UpstreamResponse, api: str) -> Answer:
     return Answer(reply.status, reply.body, headers=headers, usage=usage)
 
 
-async def open_stream(reply: UpstreamResponse, api: str) -> Answer | CheckedStream:
-    """Read a stream up to its first output, or return an `Answer` if the response is not a stream.
+async def streamed_response(reply: UpstreamResponse, api: str, *, show_usage: bool = True) -> Answer:
+    """Convert the response to a streaming request, after reading up to its first output, while a retry is possible.
 
-    An error before the first output becomes an error response despite its 200. Raises RemoteError if the stream ends
-    before that.
+    The result is buffered if the response is not a stream. An error before the first output becomes an error response
+    despite its 200. Raises RemoteError if the stream ends before that. show_usage: see `UsageCounter`.
     """
     if reply.stream is None:
         return buffered_response(reply, api)
-    stream = CheckedStream(reply.stream)
+    stream, status = ResponseStream(reply.stream), StreamStatus()
+    stream.timer = current_timer.get()
+    stream.add(_StatusCheck(status, stream.timer))
+    stream.add(counter := UsageCounter(show=show_usage))
     try:
-        error = await stream.read_preamble()
+        await _read_preamble(stream, status)
+        if not status.has_output and status.error is not None:
+            await stream.aclose()
+            return _error_response(reply, api, status.error, None if counter.usage.estimated else counter.usage)
+        if not status.has_output and status.is_terminated:
+            raise RemoteError("the model server sent an empty response", code="broken_off")
+        if stream.error is not None and not (status.has_output and stream.buffered):
+            raise stream.error
     except BaseException:
         await stream.aclose()
         raise
-    if error is None:
-        return stream
-    counted = UsageCountingStream(stream, show=True)
-    await anext(counted)  # the withheld events, which may report billed usage
-    await stream.aclose()
-    return _error_response(reply, api, error, None if counted.usage.estimated else counted.usage)
+    return Answer(reply.status, chunks=stream, headers=forwarded_headers(reply.headers))
+
+
+async def _read_preamble(stream: ResponseStream, status: StreamStatus) -> None:
+    def is_in_preamble() -> bool:
+        return not (status.has_output or status.is_terminated or stream.is_exhausted)
+
+    await stream.fill()
+    if is_in_preamble():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PREAMBLE_HOLD_S):
+                while is_in_preamble() and len(stream.buffered) < MAX_PREAMBLE_EVENTS:
+                    await stream.fill()
 
 
 def _error_response(reply: UpstreamResponse, api: str, body: bytes, usage: Usage | None = None) -> Answer:
@@ -79,76 +96,34 @@ def _error_response(reply: UpstreamResponse, api: str, body: bytes, usage: Usage
     return Answer(status, body, headers=with_retry_headers(api, status, headers, body), usage=usage)
 
 
-class CheckedStream(ByteStream):
-    """Yields whole events, and raises RemoteError if the stream ends early or after it has yielded an error event."""
+class _StatusCheck(EventFilter):
+    """Fails a stream that ends early, or after an error event. Tells the timer whether the model is thinking."""
 
-    def __init__(self, source: ByteStream) -> None:
-        self._source = source
-        self._parser = SseParser()
-        self._status = StreamStatus()
-        self._timer = stream_timer.get()
-        self._pending: list[bytes] = []
-        self._ended = False
+    def __init__(self, status: StreamStatus, timer: StreamTimer | None) -> None:
+        self._status = status
+        self._timer = timer
 
-    async def read_preamble(self) -> bytes | None:
-        """Buffer events until the first output, while a retry is still possible. Return any earlier error."""
-        await self._read()
-        if self._is_in_preamble():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PREAMBLE_HOLD_S):
-                    while self._is_in_preamble() and len(self._pending) < MAX_PREAMBLE_EVENTS:
-                        await self._read()
+    def feed(self, event: bytes, output: list[bytes]) -> None:
         status = self._status
-        if status.is_terminated and not status.has_output:
-            raise RemoteError("the model server sent an empty response", code="broken_off")
-        return None if status.has_output else status.error
+        status.update(event)
+        output.append(event)
+        if status.error is not None:  # stop here, because some servers send [DONE] after an error
+            message = error_of(status.error).get("message") or "no details"
+            raise RemoteError(f"the model server failed mid-stream: {message}", code="broken_off")
+        if self._timer is not None:
+            self._timer.is_thinking = status.is_thinking
 
-    def _is_in_preamble(self) -> bool:
-        return not (self._status.has_output or self._status.is_terminated or self._status.error)
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        while not self._pending:
-            if (error := self._status.error) is not None:
-                await self._source.aclose()
-                message = error_of(error).get("message") or "no details"
-                raise RemoteError(f"the model server failed mid-stream: {message}", code="broken_off")
-            if self._ended:
-                raise StopAsyncIteration
-            await self._read()
-        events, self._pending = self._pending, []
-        return b"".join(events)
-
-    async def aclose(self) -> None:
-        """Close the stream."""
-        self._pending, self._ended = [], True
-        await self._source.aclose()
-
-    async def _read(self) -> None:
+    def end(self, rest: bytes, output: list[bytes]) -> None:
         status = self._status
-        try:
-            events = self._parser.feed(await self._source.__anext__())
-        except StopAsyncIteration:
-            self._ended = True
-            events = [rest + b"\n\n"] if (rest := self._parser.rest().strip()) else []
-        except RemoteError:
-            await self._source.aclose()
-            if not status.is_terminated:
-                raise
-            self._ended, events = True, []
-        for event in events:
-            status.update(event)
-            self._pending.append(event)
-            if status.error is not None:
-                return  # some servers send [DONE] after an error
-        if self._ended and not status.is_complete:
-            self._pending.clear()
+        if rest := rest.strip():
+            self.feed(rest + b"\n\n", output)
+        if not status.is_complete:
+            output.clear()  # a truncated event
             problem = "closed the stream before it was complete" if status.has_output else "sent an empty response"
             raise RemoteError(f"the model server {problem}", code="broken_off")
-        if self._timer is not None:
-            self._timer.reset(is_thinking=status.is_thinking)
+
+    def on_error(self, error: Exception) -> Exception | None:
+        return None if isinstance(error, RemoteError) and self._status.is_terminated else error
 
 
 def forwarded_headers(headers: Mapping[str, str]) -> dict[str, str]:

@@ -6,17 +6,16 @@ which servers omit token usage. The usage event is hidden from clients that did 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 from typing import Any
 
 import msgspec
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
-from meshnode.models.json_bodies import fields_of, with_fields
-from meshnode.models.providers.http_responses import buffered_response, forwarded_headers, open_stream
+from meshnode.models.json_bodies import encode
+from meshnode.models.providers.http_responses import buffered_response, streamed_response
 from meshnode.models.request_types import PATHS, Answer, Call, Form
-from meshnode.models.token_usage import UsageCountingStream
 
 BASE = "https://api.openai.com/v1"
 
@@ -43,7 +42,7 @@ class OpenAI:
         """Return a streamed response."""
         if call.form not in ("chat", "completions") or not self._reports_usage:
             return await self._stream(call, {}, show=True)
-        given = fields_of(call.body).get("stream_options")
+        given = call.fields.get("stream_options")
         options = msgspec.json.decode(given) if given is not None else None
         if options is not None and not isinstance(options, dict):
             return await self._stream(call, {}, show=True)  # let the server report the invalid value
@@ -67,14 +66,8 @@ class OpenAI:
         await self._server.aclose()
 
     async def _stream(self, call: Call, changes: dict[str, Any], *, show: bool) -> Answer:
-        reply = await self._post(call, changes)
-        result = await open_stream(reply, self._api)
-        if isinstance(result, Answer):
-            return result
-        return Answer(
-            reply.status, chunks=UsageCountingStream(result, show=show), headers=forwarded_headers(reply.headers)
-        )
+        return await streamed_response(await self._post(call, changes), self._api, show_usage=show)
 
-    async def _post(self, call: Call, changes: dict[str, Any]) -> UpstreamResponse:
-        body = with_fields(call.body, {"model": self._model or call.model, **changes})
-        return await self._server.post(PATHS[call.form], body, call.headers)
+    def _post(self, call: Call, changes: dict[str, Any]) -> Awaitable[UpstreamResponse]:
+        body = encode({**call.fields, "model": self._model or call.model, **changes})
+        return self._server.post(PATHS[call.form], body, call.headers)

@@ -18,19 +18,19 @@ import structlog
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, TooLarge
+from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError
 from meshnode.models.advertisements import no_such_model
+from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.response_status import reports_error
+from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
-from meshnode.server.http_protocol import connection_tasks
+from meshnode.server.http_protocol import HttpServerProtocol, client_of
+from meshnode.server.request_body import receive_body
 
 PREFIX = "/v1/"
 MAX_BODY = 32 * 1024 * 1024
-#: An oversized body is drained up to this size, because a client that is still sending cannot see the error.
-MAX_DROPPED = 8 * MAX_BODY
-BODY_TIMEOUT_S = 120.0
 
 _FORMS: Mapping[str, Form] = {PREFIX + path: form for form, path in PATHS.items()}
 #: Request headers forwarded upstream. Never credentials: the endpoint supplies its own.
@@ -101,6 +101,7 @@ class ModelGateway:
         self._models = models
         self._is_open = is_open
         self.keys = keys
+        self._limiter = RequestLimiter(capacity().model_requests)
         self._created_at = int(time.time())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -108,7 +109,8 @@ class ModelGateway:
         headers = dict(scope["headers"])
         task = asyncio.current_task()
         assert task is not None
-        waits = connection_tasks(scope)
+        client = client_of(scope)
+        waits = set() if client is None else client.cancel_on_close
         waits.add(task)
         writer = _ResponseWriter(send, _FORMS.get(scope["path"]), headers)
         try:
@@ -146,9 +148,14 @@ class ModelGateway:
         path, method = scope["path"], scope["method"]
         form = writer.form
         if form is not None and method == "POST":
-            call = _call(form, await _read(receive), headers, holder.origin)
-            holder.require_model(call.model)
-            await writer.relay(await self._models.ask(call), call)
+            admission = self._limiter.admit()
+            try:
+                body = await receive_body(receive, admission, int(headers.get(b"content-length", 0)), MAX_BODY)
+                call = _call(form, body, headers, holder.origin)
+                holder.require_model(call.model)
+                await writer.relay(await self._models.ask(call), call, client_of(scope))
+            finally:
+                admission.release()
         elif path == "/v1/models" and method in ("GET", "HEAD"):
             await writer.send_json(200, msgspec.json.encode(self._list(holder)))
         elif path.startswith("/v1/models/") and method in ("GET", "HEAD"):
@@ -191,7 +198,7 @@ class _ResponseWriter:
         self._vendor: Vendor = "anthropic" if form in ANTHROPIC_FORMS or b"anthropic-version" in headers else "openai"
         self._has_begun = False
 
-    async def relay(self, answer: Answer, call: Call) -> None:
+    async def relay(self, answer: Answer, call: Call, client: HttpServerProtocol | None) -> None:
         """Relay the upstream response."""
         headers = [
             (name.encode(), value.encode()) for name, value in answer.headers.items() if name.startswith(_PASSED_BACK)
@@ -213,13 +220,13 @@ class _ResponseWriter:
             else:
                 await self.send_json(answer.status, answer.body, headers)
             return
-        chunks, chunk = answer.chunks, b""
+        assert client is not None, "streams need the node's own HTTP server"
+        chunks = answer.chunks
         try:
             await self._begin(answer.status, [_EVENTS, _UNBUFFERED, *_PLAIN, *headers])
-            async for chunk in chunks:
-                await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
+            await chunks.pipe(client.write_chunk, client.drain)
         except MeshError:
-            if not reports_error(chunk):  # otherwise the client already has the server's own error event
+            if not reports_error(chunks.last_chunk):  # otherwise the client already has the server's own error event
                 raise
         finally:
             await chunks.aclose()
@@ -257,35 +264,17 @@ def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origi
     if headers.get(b"content-encoding", b"identity").lower() != b"identity":
         raise InvalidInput("compressed bodies are not supported; send the body uncompressed")
     try:
-        fields = _decode_routing_fields(body)
+        fields = decode_fields(body)
+        routing = _decode_routing_fields(encode({"model": fields.get("model"), "stream": fields.get("stream")}))
     except UNDECODABLE as error:
         raise InvalidInput(f"the body is not a valid JSON model request: {error}") from None
-    if not fields.model:
+    if not routing.model:
         raise InvalidInput("`model` is missing; GET /v1/models lists the available models")
     passed_on = {name.decode(): headers[name].decode("latin-1") for name in _PASSED_ON if name in headers}
     if trace := headers.get(b"traceparent"):
         origin = msgspec.structs.replace(origin, trace=trace[:128].decode("latin-1"))
-    stream = bool(fields.stream) and form not in INPUT_ONLY
+    stream = bool(routing.stream) and form not in INPUT_ONLY
     cache_control = headers.get(b"cache-control", b"").decode("latin-1")
-    return Call(fields.model, form, body, stream, passed_on, origin, cache_control=cache_control)
-
-
-async def _read(receive: Receive) -> bytes:
-    """Read the complete request body. Raises TooLarge."""
-    message = await receive()
-    body: bytes = message.get("body", b"")
-    if not message.get("more_body", False) and len(body) <= MAX_BODY:
-        return body
-    parts, size = [body], len(body)
-    try:
-        async with asyncio.timeout(BODY_TIMEOUT_S):
-            while message.get("more_body", False) and size <= MAX_DROPPED:
-                message = await receive()
-                size += len(message.get("body", b""))
-                if size <= MAX_BODY:
-                    parts.append(message.get("body", b""))
-    except TimeoutError:
-        raise Refused("too_slow", f"the body did not arrive within {BODY_TIMEOUT_S:g} s") from None
-    if size > MAX_BODY:
-        raise TooLarge(f"the body exceeds {MAX_BODY // 2**20} MiB; send a smaller request")
-    return b"".join(parts)
+    call = Call(routing.model, form, body, stream, passed_on, origin, cache_control=cache_control)
+    vars(call)["fields"] = fields  # fills the cached property
+    return call

@@ -17,11 +17,11 @@ from typing import Any, ClassVar
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import SseParser, data_of
+from meshnode.core.sse import data_of
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.request_types import Answer, Call
-from meshnode.models.stored_responses import ObservedStream
+from meshnode.models.stored_responses import EventObserver
 from meshnode.server.gateway.app import Models, Offer
 from meshnode.server.gateway.authentication import CredentialError
 
@@ -82,15 +82,13 @@ class ResponseOwners:
                 f"user:{user}" if user else "shared-key",
             )
         response = await self._models.ask(call)
-        parser = SseParser()
 
-        def observe(chunk: bytes) -> None:
-            for event in parser.feed(chunk):
-                if b'"id"' in event:
-                    self._record(user, data_of(event))
+        def observe(event: bytes) -> None:
+            if b'"id"' in event:
+                self._record(user, data_of(event))
 
         if response.body is None:
-            response.through(lambda chunks: ObservedStream(chunks, observe))
+            response.chunks.add(EventObserver(observe))
         elif response.status < 300:
             self._record(user, response.body)
         return response

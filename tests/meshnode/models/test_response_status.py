@@ -14,12 +14,12 @@ import pytest
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import MeshTimeout, RemoteError
 from meshnode.models.endpoints import Endpoint
-from meshnode.models.http_client import ResponseBodyStream, UpstreamResponse
+from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.middleware.single_flight import FROM_CACHE, with_sharing
 from meshnode.models.middleware.timeouts import with_time_limits
-from meshnode.models.providers.http_responses import open_stream
+from meshnode.models.providers.http_responses import streamed_response
 from meshnode.models.request_types import Answer, Call, Form
-from meshnode.models.token_usage import UsageCountingStream
+from meshnode.models.response_stream import PushSource
 from meshnode.models.translation.stream import event_of
 from tests.meshnode.models.clock import run
 from tests.meshnode.models.stub import Stub, StubHandler, chat_handler, chunk, completion, events, whole
@@ -154,20 +154,19 @@ PING, OPENING, TOKEN = b": ping\n\n", event_of(chunk("")), event_of(chunk("a"))
     ],
 )
 def test_pings_and_thinking_extend_the_silence_limit(script: list[bytes | float], timeout: str | None) -> None:
-    async def feed(source: ResponseBodyStream) -> None:
+    async def feed(source: PushSource) -> None:
         for step in [*script, b"data: [DONE]\n\n"]:
             if isinstance(step, bytes):
-                source.feed([step])
+                source.feed(step)
             else:
                 await asyncio.sleep(step)
         source.end()
 
     async def main() -> bytes:
-        source = ResponseBodyStream(Mock())
+        source = PushSource(Mock())
 
         async def backend(_: Call) -> Answer:
-            stream = await open_stream(UpstreamResponse(200, {}, None, source), "openai")
-            return Answer(200, chunks=UsageCountingStream(stream, show=True))
+            return await streamed_response(UpstreamResponse(200, {}, None, source), "openai")
 
         async def read() -> bytes:
             limited = with_time_limits(backend, first_token_s=3, gap_s=1, total_s=100)

@@ -20,7 +20,7 @@ from starlette.routing import Route
 from meshnode.errors import ConfigError
 from meshnode.evaluation.store import open_runs
 from meshnode.server.access_control import AccessControl
-from meshnode.server.app import _RequireJoined, build
+from meshnode.server.app import _AdmissionControl, build
 from meshnode.server.http_server import HttpServer, listen
 from meshnode.server.routes import evaluate
 from meshnode.state.wal import StorageFull
@@ -33,7 +33,7 @@ BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
 def routes_of(app: Any) -> list[Route]:
     assert isinstance(app, AccessControl)
-    assert isinstance(app._app, _RequireJoined)
+    assert isinstance(app._app, _AdmissionControl)
     inner = app._app.app
     assert isinstance(inner, Starlette)
     return [route for route in inner.routes if isinstance(route, Route)]

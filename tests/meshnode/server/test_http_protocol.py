@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.server.http_protocol import MAX_HEAD, connection_tasks
+from meshnode.server.http_protocol import MAX_HEAD, client_of
 from meshnode.server.http_server import HttpServer, listen
 
 PATIENCE_S = 30.0
@@ -27,7 +27,7 @@ class Echo:
             message = await receive()
             size, more = size + len(message["body"]), message["more_body"]
         if scope["path"] == "/hang":
-            connection_tasks(scope).add(asyncio.current_task())
+            client_of(scope).cancel_on_close.add(asyncio.current_task())
             self.hanging.set()
             try:
                 await asyncio.Event().wait()

@@ -1,0 +1,88 @@
+"""The timer that limits how long a request waits for its model server."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from types import TracebackType
+from typing import Any
+
+from meshnode.errors import MeshTimeout
+
+
+class StreamTimer:
+    """A context manager that raises MeshTimeout if the server is silent for too long, or after `total_s`.
+
+    Unlike `asyncio.timeout`, it is restarted without rescheduling a loop timer, which would be too slow for each chunk.
+    Nested uses in one task share the outermost one's timer. is_thinking: whether `first_token_s` applies, rather than
+    `gap_s`; set before `restart`.
+    """
+
+    __slots__ = (
+        "_cancelling", "_deadline", "_depth", "_due", "_expired", "_first_token_s", "_gap_s", "_handle", "_handle_due",
+        "_loop", "_task", "_total_s", "has_started", "is_thinking",
+    )  # fmt: skip
+
+    def __init__(self, first_token_s: float, gap_s: float, total_s: float) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._first_token_s = first_token_s
+        self._gap_s = gap_s
+        self._total_s = total_s
+        self._deadline = self._loop.time() + total_s
+        self._task: asyncio.Task[Any] | None = None
+        self._depth = 0
+        self._expired = False
+        self.is_thinking = True
+        self.has_started = False  # whether the response has been returned to the caller
+
+    def restart(self) -> None:
+        """Restart the silence limit. Call it for all received bytes, even if translation drops them."""
+        self._due = self._loop.time() + (self._first_token_s if self.is_thinking else self._gap_s)
+        if self._depth and self._due < self._handle_due:
+            self._handle.cancel()
+            self._schedule()
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self._task = task = asyncio.current_task()
+            assert task is not None
+            self._cancelling = task.cancelling()
+            self.restart()
+            self._schedule()
+        self._depth += 1
+
+    def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
+        self._depth -= 1
+        if self._depth:
+            return
+        self._handle.cancel()
+        task, self._task = self._task, None
+        if self._expired and task is not None:
+            self._expired = False
+            if task.uncancel() <= self._cancelling and kind is asyncio.CancelledError:
+                raise MeshTimeout(f"the model server {self._describe()}") from None
+
+    def _schedule(self) -> None:
+        self._handle_due: float = min(self._due, self._deadline)
+        self._handle: asyncio.TimerHandle = self._loop.call_at(self._handle_due, self._on_timer)
+
+    def _on_timer(self) -> None:
+        if min(self._due, self._deadline) > self._handle_due:
+            self._schedule()
+        elif self._task is not None and not self._expired:
+            self._expired = True
+            self._task.cancel()
+
+    def _describe(self) -> str:
+        silence_s = self._first_token_s if self.is_thinking else self._gap_s
+        is_total = self._due > self._deadline
+        if self.has_started:
+            problem = "exceeded the request timeout" if is_total else f"sent nothing for {silence_s:g} s"
+            return f"{problem}, in the middle of its response"
+        if self._first_token_s == float("inf"):
+            return f"did not respond within {self._total_s:g} s"
+        return f"did not start responding within {self._total_s if is_total else silence_s:g} s"
+
+
+#: The timer of the request being sent.
+current_timer: ContextVar[StreamTimer | None] = ContextVar("stream_timer", default=None)

@@ -1,0 +1,35 @@
+"""The token usage of a model response."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class UsageDetails(msgspec.Struct, omit_defaults=True):
+    """The parts of a response that affect its price, besides the token totals."""
+
+    written: int = 0  # prompt tokens written to the prompt cache
+    written_1h: int = 0  # the part of `written` that is cached for an hour
+    media: dict[str, int] = {}  # parts of the totals: "input_audio", "cached_video", "output_image", …
+    web_searches: int = 0
+    file_searches: int = 0
+    tier: str = ""  # the service tier; empty for the standard one
+    us_only: bool = False
+    billed_usd: float = 0.0  # the cost that the server states
+    steps: list[tuple[str, Usage]] = []  # inference outside the totals, with its model if that differs
+    response_id: str = ""
+
+
+class Usage(msgspec.Struct, array_like=True):
+    """Token usage reported by the server. cached: the part of `prompt` served from its prompt cache.
+
+    estimated: the response ended before usage was reported, so tokens were counted in transit. money: the cost in
+    nanodollars, or None if unknown. details: only set until the serving node has priced the response.
+    """
+
+    prompt: int = 0
+    completion: int = 0
+    cached: int = 0
+    estimated: bool = False
+    money: int | None = None
+    details: UsageDetails | None = None
