@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import signal
 import sys
@@ -23,6 +22,7 @@ from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.logs import configure_logs
 from meshnode.core.runtime.event_loop import run
+from meshnode.core.runtime.garbage_collection import tune_for_serving
 from meshnode.errors import ConfigError, MeshError
 from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
@@ -102,9 +102,7 @@ async def _run(node: Node, stop_requested: asyncio.Event) -> None:
             write_ready_file(node.config.ready_file, node.ready)
         _greet(node)
         _reload_on_hangup(node)
-        # Freeze the startup objects. Otherwise each full collection scans them and blocks the loop for 10 to 100 ms.
-        gc.collect()
-        gc.freeze()
+        tune_for_serving()
         await _first_of(stop_requested.wait(), node.wait_left(), file_descriptors.watch())
         await node.leave()
 

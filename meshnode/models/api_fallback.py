@@ -6,7 +6,7 @@ not exist and the translated request succeeds, later requests are translated dir
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -50,8 +50,8 @@ def backend_of(provider: Provider) -> Backend:
     supported = set(provider.forms)
     known: set[Form] = {"chat", "embeddings"}  # formats that never fall back, whatever the response
 
-    async def send(call: Call) -> Answer:
-        return await (provider.stream(call) if call.stream else provider.generate(call))
+    def send(call: Call) -> Awaitable[Answer]:
+        return provider.stream(call) if call.stream else provider.generate(call)
 
     extended_chat = getattr(provider, "extended_chat", False)
     via_chat = _ChatFallback(send, extended_chat).send
@@ -75,7 +75,7 @@ def backend_of(provider: Provider) -> Backend:
             supported.discard(form)
         return other
 
-    return answer_any
+    return lambda call: send(call) if call.form == "chat" and "chat" in supported else answer_any(call)
 
 
 class _ChatFallback:

@@ -93,15 +93,15 @@ class ModelDispatcher:
     def _upstream_of(self, model: str) -> bytes:
         return combined_upstream(endpoint.offer() for endpoint in self.endpoints_of(model))
 
-    async def _dispatch(self, call: Call) -> Answer:
+    def _dispatch(self, call: Call) -> Awaitable[Answer]:
         if self._routes.may_hedge(call.model) and reference_of(call) is None:
             used: list[RoutableEndpoint] = []
             hedges = self._hedges.setdefault(call.model, Hedges())
-            return await hedged(lambda: self._send_with_retry(call, used), lambda: self._send_hedge(call, used), hedges)
-        return await self._send_with_retry(call, None)
+            return hedged(lambda: self._send_with_retry(call, used), lambda: self._send_hedge(call, used), hedges)
+        return self._send_with_retry(call, None)
 
     async def _send_with_retry(self, call: Call, used: list[RoutableEndpoint] | None) -> Answer:
-        holder = await self._routes.find_holder(call)
+        holder = await self._routes.find_holder(call) if call.form == "responses" else None
 
         def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
             chosen = self._choose(call, [one.target for one in failed], holder)

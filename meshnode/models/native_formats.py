@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+
 from meshnode.errors import InvalidInput
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.limits.request_profile import profile_of
@@ -16,17 +18,17 @@ _NO_SUCH_PATH = frozenset({404, 405, 501})
 def with_native_formats(backend: Backend, provider: Provider) -> Backend:
     """Send `NATIVE_ONLY` requests straight to the provider, and all others to `backend`."""
 
-    async def request(call: Call) -> Answer:
+    def request(call: Call) -> Awaitable[Answer]:
         if call.form not in NATIVE_ONLY:
-            return await backend(call)
+            return backend(call)
         if call.form == "count_tokens":
-            return await _count_tokens(provider, call)
+            return _count_tokens(provider, call)
         if call.form not in provider.forms:
             raise InvalidInput(
                 f"the model {call.model!r} does not support /v1/{PATHS[call.form]}; "
                 "use a model on an OpenAI-compatible server"
             )
-        return await (provider.stream(call) if call.stream else provider.generate(call))
+        return provider.stream(call) if call.stream else provider.generate(call)
 
     return request
 

@@ -8,15 +8,14 @@ from __future__ import annotations
 from typing import NamedTuple
 from zlib import crc32
 
-import msgspec
-
-from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput
 from meshnode.models.request_types import Call
 
 #: Where blocks end, in bytes: doubling up to 1 KiB, then growing by the square root of 2 up to 1 MiB.
 _BLOCK_ENDS = (*(2**power for power in range(5, 10)), *(round(2 ** (half / 2)) for half in range(20, 41)))
 _SHARED_FRACTION = 0.75  # the rest of a prompt is assumed to be specific to the request
-_ABSENT = msgspec.Raw(b"")
+#: The prompt fields of all formats, in the order in which servers render them.
+_PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "query")
 
 
 class Block(NamedTuple):
@@ -35,21 +34,6 @@ class Prompt(NamedTuple):
     size_bytes: int
 
 
-class _PromptFields(msgspec.Struct):
-    """The prompt fields of all formats, in the order in which servers render them."""
-
-    tools: msgspec.Raw = _ABSENT
-    system: msgspec.Raw = _ABSENT
-    instructions: msgspec.Raw = _ABSENT
-    messages: msgspec.Raw = _ABSENT
-    input: msgspec.Raw = _ABSENT
-    prompt: msgspec.Raw = _ABSENT
-    query: msgspec.Raw = _ABSENT
-
-
-_decode = msgspec.json.Decoder(_PromptFields).decode
-
-
 def prompt_of(call: Call) -> Prompt:
     """Split a request's prompt into blocks.
 
@@ -57,8 +41,8 @@ def prompt_of(call: Call) -> Prompt:
     only at the end thus share a key, and that of a conversation changes only when its length doubles.
     """
     try:
-        text = memoryview(b"".join(msgspec.structs.astuple(_decode(call.body))))
-    except UNDECODABLE:
+        text = memoryview(b"".join([call.fields.get(name, b"") for name in _PROMPT_FIELDS]))
+    except InvalidInput:
         return Prompt(call.model, [], 0, 0)  # the server reports the invalid body
     blocks: list[Block] = []
     start, key_blocks, checksum = 0, 0, crc32(call.model.encode())

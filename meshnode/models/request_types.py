@@ -14,12 +14,14 @@ nothing is retried after the first token.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import Literal, Protocol, TypeAlias
 
 import msgspec
 
-from meshnode.models.json_bodies import fields_of
+from meshnode.errors import InvalidInput
+from meshnode.models.json_bodies import encode, fields_of
 from meshnode.models.response_stream import ByteStream, CompletionCallback, ResponseStream
 from meshnode.models.usage_types import Usage as Usage
 from meshnode.models.usage_types import UsageDetails as UsageDetails
@@ -40,6 +42,8 @@ NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens
 #: Formats that generate no tokens, and so never stream.
 INPUT_ONLY: frozenset[Form] = frozenset({"embeddings", "rerank", "count_tokens"})
 ANTHROPIC_FORMS: frozenset[Form] = frozenset({"messages", "count_tokens"})
+_BULKY_FIELDS = frozenset({"system", "messages", "input"})
+_SMALL_BODY_BYTES = 2048  # faster to parse again than to trim
 
 
 class Origin(msgspec.Struct, array_like=True, frozen=True):
@@ -81,6 +85,14 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     def fields(self) -> Mapping[str, msgspec.Raw]:
         """The body's top-level fields, undecoded. Use these rather than parse the body again. Raises InvalidInput."""
         return fields_of(self.body)
+
+    @property
+    def options(self) -> bytes:
+        """The body, possibly without its bulky `system`, `messages` and `input`, for decoding the other fields."""
+        if len(self.body) > _SMALL_BODY_BYTES:
+            with suppress(InvalidInput):
+                return encode({name: value for name, value in self.fields.items() if name not in _BULKY_FIELDS})
+        return self.body
 
 
 class Chunks(ByteStream, Protocol):

@@ -22,10 +22,12 @@ from meshnode.core.sse import data_of
 from meshnode.models.response_stream import EventFilter
 from meshnode.models.usage_types import Usage, UsageDetails
 
+_NUMBER = int | float
 _MAX_COUNT = 1 << 32
 _STANDARD_TIERS = ("default", "standard", "auto", "on_demand")
 _NO_DETAILS = UsageDetails()
 _MODALITIES = ("audio", "image", "video")
+_PLAIN_COUNTERS = frozenset({"prompt_tokens", "completion_tokens", "total_tokens"})
 _HAS_USAGE = re.compile(rb'"(?:usage(?!"\s*:\s*null)|candidates")').search
 
 
@@ -72,7 +74,7 @@ def _objects(value: Any) -> list[dict[str, Any]]:
 def _count(counters: dict[str, Any], *names: str) -> int:
     """Return the first of these counters that is positive, or 0."""
     for name in names:
-        if name in counters and isinstance(value := counters[name], int | float) and 0 < value < _MAX_COUNT:
+        if name in counters and isinstance(value := counters[name], _NUMBER) and 0 < value < _MAX_COUNT:
             return int(value)
     return 0
 
@@ -86,16 +88,15 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
     """Read usage in OpenAI's or Anthropic's format. Return None if it counts nothing, or is not final."""
     if not counters or payload.status in ("queued", "in_progress"):
         return None
+    if counters.keys() <= _PLAIN_COUNTERS and payload.service_tier is None and payload.output is None:
+        prompt, completion = _totals(counters, _count(counters, "prompt_tokens"))
+        return Usage(prompt, completion) if prompt or completion else None
     inputs = _object(counters.get("prompt_tokens_details") or counters.get("input_tokens_details"))
     outputs = _object(counters.get("completion_tokens_details") or counters.get("output_tokens_details"))
     read, written = _count(counters, "cache_read_input_tokens"), _count(counters, "cache_creation_input_tokens")
     # Proxies put Anthropic's cache counters beside a `prompt_tokens` that already includes them.
     prompt = _count(counters, "prompt_tokens") or _count(counters, "input_tokens") + read + written
-    completion, total = _count(counters, "completion_tokens", "output_tokens"), _count(counters, "total_tokens")
-    if prompt:
-        completion = max(completion, total - prompt)  # Gemini and xAI count reasoning in the total only
-    else:
-        prompt = max(0, total - completion)
+    prompt, completion = _totals(counters, prompt)
     cached = (
         read
         or _count(inputs, "cached_tokens")
@@ -124,6 +125,14 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
     if not (prompt or completion or details.steps):
         return None
     return Usage(prompt, completion, cached, details=None if details == _NO_DETAILS else details)
+
+
+def _totals(counters: dict[str, Any], prompt: int) -> tuple[int, int]:
+    """Return the prompt and completion tokens, reconciled with the total."""
+    completion, total = _count(counters, "completion_tokens", "output_tokens"), _count(counters, "total_tokens")
+    if prompt:
+        return prompt, max(completion, total - prompt)  # Gemini and xAI count reasoning in the total only
+    return max(0, total - completion), completion
 
 
 def _add_response_details(details: UsageDetails, payload: _Payload) -> None:

@@ -72,7 +72,7 @@ def begin_span(spans: SpanRecorder, call: Call) -> OpenSpan | None:
         "meshnode.caller": origin.node,
     }
     try:
-        request = _decode_request(call.body)
+        request = _decode_request(call.options)
     except UNDECODABLE:
         request = _RequestParameters()  # let the server report the invalid body
     max_tokens = request.max_completion_tokens or request.max_output_tokens or request.max_tokens

@@ -20,6 +20,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from email.utils import parsedate_to_datetime
+from functools import cache
 from time import time
 from typing import Any
 
@@ -75,11 +76,13 @@ def is_fault(call: Call, error: BaseException) -> bool:
     return isinstance(error, MeshError) and error.category in _FAULTS
 
 
+@cache
 def is_busy(status: int) -> bool:
     """Return whether a status means temporary overload."""
     return category_of_status(status) is Category.BUSY
 
 
+@cache
 def is_retryable(status: int) -> bool:
     """Return whether a status is retryable on the same endpoint by default."""
     return category_of_status(status).helps is RetryCondition.LATER

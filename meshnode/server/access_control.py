@@ -41,6 +41,7 @@ HEADERS = {
     "x-content-type-options": "nosniff",
     "x-frame-options": "DENY",
 }
+_BROWSER_HEADERS = (b"origin", b"sec-fetch-site")
 
 
 class GatewayApp(Protocol):
@@ -93,9 +94,13 @@ class AccessControl:
         if scope["type"] != "http":
             return
         headers = _Headers(scope["headers"])
+        gateway = self._gateway if scope["path"].startswith("/v1/") else None
+        if gateway is not None and headers.raw.keys().isdisjoint(_BROWSER_HEADERS) and headers.has_host_and_key:
+            await gateway(scope, receive, send)  # no host or origin check can fail
+            return
         await self._learn_full_name(headers.one("host") or "")
-        if self._gateway is not None and scope["path"].startswith("/v1/"):
-            await self._handle_gateway(self._gateway, headers, scope, receive, send)
+        if gateway is not None:
+            await self._handle_gateway(gateway, headers, scope, receive, send)
             return
         try:
             principal = scope["user"] = self._authorize(scope, headers)
@@ -250,6 +255,11 @@ class _Headers:
         self.raw: dict[bytes, bytes] = {}
         for name, value in raw:  # ASGI header names are lowercase
             self.raw[name] = self.raw[name] + b", " + value if name in self.raw else value
+
+    @property
+    def has_host_and_key(self) -> bool:
+        """Whether the request has a Host header and a credential, valid or not."""
+        return b"host" in self.raw and has_credential(self.raw)
 
     def one(self, name: str) -> str | None:
         """Return a header's value. Duplicates are joined, so that one cannot mask the other."""

@@ -127,6 +127,11 @@ class HttpServerProtocol(HttpToolsProtocol):
             if not self._socket.is_closing():
                 self.flow.resume_reading()
 
+    @property
+    def is_receiving_body(self) -> bool:
+        """Whether part of the current request may still be on its way."""
+        return self.cycle is None or self.cycle.more_body
+
     def write_chunk(self, chunk: bytes) -> bool:
         """Send part of a started response that has no Content-Length. Return False if the caller should `drain`."""
         self._writer.flush(b"%x\r\n%b\r\n" % (len(chunk), chunk))

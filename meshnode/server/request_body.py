@@ -6,11 +6,12 @@ import asyncio
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.types import Receive
+from starlette.types import Receive, Scope
 
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.server.capacity import Admission
 from meshnode.server.gateway.error_formats import Refused, status_of
+from meshnode.server.http_protocol import client_of
 
 BODY_TIMEOUT_S = 120.0
 BODY_SILENCE_S = 20.0
@@ -18,18 +19,22 @@ BODY_SILENCE_S = 20.0
 
 async def read_body(request: Request, limit: int) -> bytes:
     """Return the body of a request to an API route. Raises as `receive_body` does."""
-    length = int(request.headers.get("content-length", 0))
     try:
-        return await receive_body(request.receive, request.scope["admission"], length, limit)
+        return await receive_body(request.scope, request.receive, request.scope["admission"], limit)
     except Refused as error:
         raise HTTPException(status_of(error), str(error)) from None
 
 
-async def receive_body(receive: Receive, admission: Admission, length: int, limit: int) -> bytes:
-    """Return a whole body, whose declared `length` is 0 if unknown. Raises TooLarge, Overloaded or Refused (408).
+async def receive_body(scope: Scope, receive: Receive, admission: Admission, limit: int) -> bytes:
+    """Return a whole body. Raises TooLarge, Overloaded or Refused (408).
 
     After an error, the connection discards the rest of the body.
     """
+    if (client := client_of(scope)) is not None and not client.is_receiving_body:
+        body: bytes = (await receive()).get("body", b"")  # the usual case, which needs no timer
+        _reserve(admission, len(body), limit)
+        return body
+    length = int(dict(scope["headers"]).get(b"content-length", 0))
     _reserve(admission, length, limit)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + BODY_TIMEOUT_S

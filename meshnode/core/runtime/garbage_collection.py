@@ -1,4 +1,4 @@
-"""Garbage collector tuning for process startup."""
+"""Garbage collector tuning for process startup and for serving."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from contextlib import contextmanager
 
 #: Net allocations between collections. Python's default is 700 or 2000, depending on the version.
 _IMPORT_THRESHOLD = 1 << 16
+#: Requests in flight hold about 100 objects each, which a lower threshold would scan again and again.
+_SERVING_THRESHOLD = 10_000
 
 
 @contextmanager
@@ -23,3 +25,10 @@ def infrequent_collections() -> Iterator[None]:
     finally:
         if gc.get_threshold()[0] == _IMPORT_THRESHOLD:
             gc.set_threshold(previous)
+
+
+def tune_for_serving() -> None:
+    """Freeze the startup objects, which would make each full collection block the loop for 10 to 100 ms."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(max(gc.get_threshold()[0], _SERVING_THRESHOLD) if gc.get_threshold()[0] else 0)

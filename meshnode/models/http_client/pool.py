@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from ipaddress import ip_address
 from typing import Protocol
 from urllib.parse import SplitResult, urljoin, urlsplit
@@ -52,25 +52,26 @@ class HttpConnectionPool:
         self._loading = asyncio.Lock()
         self._closed = False
 
-    async def post(self, path: str, body: bytes, headers: Mapping[str, str] | None = None) -> UpstreamResponse:
+    def post(self, path: str, body: bytes, headers: Mapping[str, str] | None = None) -> Awaitable[UpstreamResponse]:
         """Send a POST request. Return when a stream begins, or else with the full body.
 
         Raises Unreachable, MeshTimeout (connect timeout), TooLarge, ConfigError (proxy settings), or RemoteError
         (`code` "broken_off" or "bad_answer"). Cancellation closes the connection.
         """
-        return await self._request("POST", path, {**_HEADERS, **_validated(headers or {})}, body)
+        return self._request("POST", path, {**_HEADERS, **_validated(headers)} if headers else _HEADERS, body)
 
     async def get(self, path: str) -> UpstreamResponse:
         """Send a GET request, for a probe: redirects are not followed. Raises the same errors as `post`."""
         return await self._request("GET", path, _HEADERS, b"")
 
     async def is_there(self) -> bool:
-        """Probe the server with a free request; any status below 500 counts as healthy."""
+        """Probe the server with a free request; any status below 500 counts as healthy, as does 501 (no such route)."""
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
-                return (await self.get("models")).status < 500
+                status = (await self.get("models")).status
         except (MeshError, TimeoutError):
             return False
+        return status < 500 or status == 501
 
     async def aclose(self) -> None:
         """Abort all connections. Further requests raise `Unreachable`."""

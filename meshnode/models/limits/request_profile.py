@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput
 from meshnode.models.request_types import INPUT_ONLY, Call
 
 #: Initial estimate for an image, or a file given by reference. Vendors scale images down, so bytes say little.
@@ -73,9 +74,6 @@ class _Fields(msgspec.Struct):
     web_search_options: Any = None
     mcp_servers: Any = None
     context_management: Any = None
-    system: msgspec.Raw = _NULL
-    messages: msgspec.Raw = _NULL
-    input: msgspec.Raw = _NULL
 
 
 _decode = msgspec.json.Decoder(_Fields, strict=False).decode
@@ -86,10 +84,13 @@ def profile_of(call: Call) -> RequestProfile:
     body = call.body
     profile = RequestProfile(len(body))
     try:
-        fields = _decode(body)
+        fields, parts = (
+            _decode(call.options),
+            [call.fields.get(name, _NULL) for name in ("system", "messages", "input")],
+        )
         if _HAS_PARTS.search(body):
-            _count_parts(profile, [msgspec.json.decode(fields.messages), msgspec.json.decode(fields.input)])
-    except UNDECODABLE:
+            _count_parts(profile, [msgspec.json.decode(part) for part in parts[1:]])
+    except (InvalidInput, *UNDECODABLE):
         return RequestProfile(len(body), has_hidden_input=True)
     most = fields.max_completion_tokens or fields.max_output_tokens or fields.max_tokens or 0
     profile.max_output = 0 if call.form in INPUT_ONLY else min(most, 1 << 24) if most > 0 else None
@@ -111,7 +112,7 @@ def profile_of(call: Call) -> RequestProfile:
         or (fields.tools and any(tool.type and not tool.type.startswith(_CLIENT_TOOLS) for tool in fields.tools))
     )
     if b'"cache_control"' in body:
-        starts = (memoryview(part)[:_PREFIX_BYTES] for part in (fields.system, fields.messages, fields.input))
+        starts = (memoryview(part)[:_PREFIX_BYTES] for part in parts)
         profile.cache_prefix = hash(b"".join(starts)[:_PREFIX_BYTES])
         profile.caches_for_an_hour = b'"1h"' in body
     return profile

@@ -68,10 +68,8 @@ def is_repeatable(call: Call) -> bool:
         return call.reuse
     if call.form in ("embeddings", "rerank"):
         return True
-    if b'"temperature"' not in call.body:
-        return False
     try:
-        request = _sampling(call.body)
+        request = _sampling(call.options)
     except UNDECODABLE:
         return False
     return request.temperature == 0 and not request.background and not request.conversation
@@ -178,10 +176,12 @@ def with_sharing(
         if task.cancelled() or task.exception() is not None or isinstance(task.result(), Answer):
             flights.pop(key, None)  # a stream stays registered until it ends
 
+    def request(call: Call) -> Awaitable[Answer]:
+        is_shared = is_repeatable(call) and "no-store" not in _directives(call.cache_control)
+        return answer_shared(call) if is_shared else send(call)
+
     async def answer_shared(call: Call) -> Answer:
         directives = _directives(call.cache_control)
-        if "no-store" in directives or not is_repeatable(call):
-            return await send(call)
         cache_key = key_of(call, upstream_of(call.model))
         # A request that demands a fresh response joins no other.
         key = (
@@ -212,4 +212,4 @@ def with_sharing(
             return own
         return Answer(own.status, chunks=own.chunks, headers=own.headers, endpoint=own.endpoint)
 
-    return answer_shared
+    return request

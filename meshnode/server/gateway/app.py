@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
@@ -63,7 +64,7 @@ class Offer(Protocol):
 class Models(Protocol):
     """The part of `meshnode.models.service` that the gateway uses."""
 
-    async def ask(self, call: Call) -> Answer:
+    def ask(self, call: Call) -> Awaitable[Answer]:
         """Send a request and return the response. Raises MeshError."""
         ...
 
@@ -150,7 +151,7 @@ class ModelGateway:
         if form is not None and method == "POST":
             admission = self._limiter.admit()
             try:
-                body = await receive_body(receive, admission, int(headers.get(b"content-length", 0)), MAX_BODY)
+                body = await receive_body(scope, receive, admission, MAX_BODY)
                 call = _call(form, body, headers, holder.origin)
                 holder.require_model(call.model)
                 await writer.relay(await self._models.ask(call), call, client_of(scope))
@@ -204,8 +205,7 @@ class _ResponseWriter:
             (name.encode(), value.encode()) for name, value in answer.headers.items() if name.startswith(_PASSED_BACK)
         ]
         if answer.endpoint:
-            # Node names may contain any character.
-            headers.append((b"x-meshnode-endpoint", quote(answer.endpoint, safe="/:@ ").encode()))
+            headers.append(_endpoint_header(answer.endpoint))
         if answer.status in (401, 403):
             # The node's upstream key was rejected, not the client's. Hide the body, which may quote it.
             raise RemoteError(
@@ -232,9 +232,9 @@ class _ResponseWriter:
             await chunks.aclose()
         await self._send({"type": "http.response.body", "body": b""})
 
-    async def send_json(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
+    def send_json(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> Awaitable[None]:
         """Send a complete JSON response."""
-        await self._send_body(status, body, [_JSON, *_PLAIN, *headers])
+        return self._send_body(status, body, [_JSON, *_PLAIN, *headers])
 
     async def fail(self, error: MeshError) -> None:
         """Send an error response, or a final error event if streaming has started."""
@@ -255,9 +255,14 @@ class _ResponseWriter:
         await self._begin(status, [(b"content-length", b"%d" % len(body)), *headers])
         await self._send({"type": "http.response.body", "body": body})
 
-    async def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> None:
+    def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> Awaitable[None]:
         self._has_begun = True
-        await self._send({"type": "http.response.start", "status": status, "headers": headers})
+        return self._send({"type": "http.response.start", "status": status, "headers": headers})
+
+
+@lru_cache(1024)
+def _endpoint_header(endpoint: str) -> tuple[bytes, bytes]:
+    return b"x-meshnode-endpoint", quote(endpoint, safe="/:@ ").encode()  # node names may contain any character
 
 
 def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origin) -> Call:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Any, ClassVar
 
@@ -70,10 +70,11 @@ class ResponseOwners:
         """Return (node id, offer) for every endpoint."""
         return self._models.offers()
 
-    async def ask(self, call: Call) -> Answer:
-        """Send a request. Raises CredentialError if it refers to another user's response."""
-        if call.form != "responses":
-            return await self._models.ask(call)
+    def ask(self, call: Call) -> Awaitable[Answer]:
+        """Send a request, unless it refers to another user's response."""
+        return self._send_checked(call) if call.form == "responses" else self._models.ask(call)
+
+    async def _send_checked(self, call: Call) -> Answer:
         user, ids = call.origin.user, _references(call.body)
         if self._has_other_owner(user, ids) or await self._query_peers(user, ids):
             raise CredentialError(
