@@ -34,6 +34,7 @@ log = structlog.get_logger("meshnode.models.limits")
 
 WAIT_S = 600.0  # longest time a request waits for quota
 PROPOSE_S = 5.0
+NO_LEADER_S = 9.0  # requests stop waiting once lease renewals have failed this long for lack of a leader
 SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
 CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
 CLOCK_POLL_PEERS = 8  # peers per poll
@@ -82,6 +83,7 @@ class LimitService:
         self._renewal: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
+        self._failing_since_s = math.inf  # the start of the current run of failed renewals
         self._announcements: set[asyncio.Task[None]] = set()
         mesh.serve(Tickets, self._on_tickets)
 
@@ -159,8 +161,8 @@ class LimitService:
 
         is_paid: the call costs money, so a budget that was set while this node was down may apply.
 
-        Raises NoLeader if a limit may apply and this node has not synced since it started, Overloaded while configured
-        limits are uncommitted, and InvalidInput if the mesh rejects them.
+        Raises NoLeader if a limit may apply and this node has not synced since it started, NoLeader or Overloaded while
+        configured limits are uncommitted, and InvalidInput if the mesh rejects them.
         """
         if self._shares is None:
             await self._open(accounts, is_paid)
@@ -187,7 +189,8 @@ class LimitService:
     async def enter(self, charge: Charge) -> None:
         """Wait until a request is admitted. Call `rules` before, and always `leave` afterwards.
 
-        Raises BudgetUsedUp, InvalidInput if it exceeds a token limit by itself, or Overloaded if the wait times out.
+        Raises BudgetUsedUp, InvalidInput if it exceeds a token limit by itself, NoLeader if no quota can be leased, or
+        Overloaded if the wait times out.
         """
         shares = self._shares
         assert shares is not None, "call rules() first"
@@ -197,6 +200,9 @@ class LimitService:
         if shares.too_large(charge) or shares.used_up(clock(), charge):
             self.leave(charge)
             raise self._rejection(charge, shares)
+        if self._is_without_quorum():
+            self.leave(charge)
+            raise self._no_leader()
         future = self._futures[charge] = asyncio.get_running_loop().create_future()
         self._schedule_renewal()
         try:
@@ -257,11 +263,17 @@ class LimitService:
                     return
                 await state.synced(SYNC_S)
         except NoLeader:
-            reason = f"cannot enforce rate limits and budgets: {state.freshness.error()}"
-            raise NoLeader(reason, retry_after_s=1.0) from None
+            raise self._no_leader() from None
         if self._shares is None:
             self._shares = self._create_shares()
             self._schedule_renewal()
+
+    def _is_without_quorum(self) -> bool:
+        return clock() >= self._failing_since_s + NO_LEADER_S and self._mesh.state.freshness.level != "current"
+
+    def _no_leader(self) -> NoLeader:
+        reason = f"cannot enforce rate limits and budgets: {self._mesh.state.freshness.error()}"
+        return NoLeader(reason, retry_after_s=1.0)
 
     def _create_shares(self) -> Shares:
         """Create this node's leases, resuming from the spend checkpoint if there is one."""
@@ -342,6 +354,8 @@ class LimitService:
                 why = f"cannot commit the limit of {name_of(account)}: {error}"
                 if isinstance(error, InvalidInput):
                     raise InvalidInput(why) from None
+                if self._mesh.state.freshness.level != "current":
+                    raise self._no_leader() from None
                 raise Overloaded(why, retry_after_s=error.retry_after_s or 5.0) from None
             log.info("limit committed", account=account, rules=str(rules))
         self._configured.pop(account, None)
@@ -372,6 +386,7 @@ class LimitService:
         take = shares.next_take(clock())
         try:
             if take is None:
+                self._failing_since_s = math.inf
                 self._admit(shares.look(clock()))
             else:
                 taken = await self._take(take)
@@ -388,11 +403,17 @@ class LimitService:
         self._schedule_renewal()
 
     async def _take(self, take: Take) -> Taken | None:
+        began_s = clock()
         try:
             answer = await self._mesh.state.propose(take, PROPOSE_S)
         except MeshError as error:
             log.warning("could not lease rate limit or budget quota", error=str(error))
+            self._failing_since_s = min(self._failing_since_s, began_s)
+            for future in self._futures.values() if self._is_without_quorum() else ():
+                if not future.done():
+                    future.set_exception(self._no_leader())
             return None
+        self._failing_since_s = math.inf
         assert isinstance(answer, Taken), "the ledger must return Taken for Take"
         if take.wants and not answer.given:
             assert self._shares is not None, "a Take is only sent once leases exist"
@@ -420,8 +441,9 @@ class LimitService:
 
     def _wait_reason(self, account: str, kind: Kind) -> str:
         rules = self.ledger.rules(account) or Rules()
-        outage = "" if self._mesh.state.freshness.level == "current" else " (no leader is reachable to grant quota)"
-        return f"the limit of {name_of(account)}: {format_limit(rules, kind)}{outage}"
+        if (problem := self._mesh.state.freshness.problem) is not None:
+            return f"a leader to grant quota ({problem})"
+        return f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
 
     def _used_up(self, account: str, charge: Charge) -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
