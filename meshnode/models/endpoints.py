@@ -25,7 +25,7 @@ from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Ca
 from meshnode.models.stored_responses import IssuedIds
 
 PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
-MAX_PROBE_DELAY_S = 30.0
+MAX_PROBE_DELAY_S = 30.0  # also the time after which a server without a health check gets requests again
 
 
 class Endpoint:
@@ -135,12 +135,7 @@ class Endpoint:
     @property
     def is_free(self) -> bool:
         """Whether the endpoint is healthy and has a free slot."""
-        return self.figures.in_flight < self._slots and self.state == "ok"
-
-    @property
-    def _slots(self) -> int:
-        """The adaptive concurrency limit, at most the configured one."""
-        return int(self._throttle.allowed)
+        return self.figures.in_flight < int(self._throttle.allowed) and self.state == "ok"
 
     def try_again(self) -> bool:
         """Clear the cooldown, circuit breaker and key rejection. Return whether any was active."""
@@ -155,7 +150,7 @@ class Endpoint:
             self.name,
             self._version,
             self.state,
-            self._slots,
+            self._throttle.advertised_places,
             figures.in_flight,
             round(figures.first_token_s * 1000, 1),
             round(figures.tokens_s, 1),
@@ -175,15 +170,16 @@ class Endpoint:
     def _failed(self) -> None:
         """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
         self.figures.changed()
-        if isinstance(self._provider, HealthCheckable) and (self._probe_task is None or self._probe_task.done()):
-            self._probe_task = asyncio.get_running_loop().create_task(self._probe(self._provider))
+        if self._probe_task is None or self._probe_task.done():
+            self._probe_task = asyncio.get_running_loop().create_task(self._probe())
 
-    async def _probe(self, provider: HealthCheckable) -> None:
-        pause_s = PROBE_DELAY_S
+    async def _probe(self) -> None:
+        checkable = self._provider if isinstance(self._provider, HealthCheckable) else None
+        pause_s = MAX_PROBE_DELAY_S if checkable is None else PROBE_DELAY_S
         while self._breaker.is_open:
             await asyncio.sleep(pause_s)
             pause_s = backoff_delay(pause_s, MAX_PROBE_DELAY_S)
-            if await provider.is_there():
+            if checkable is None or await checkable.is_there():
                 self._breaker.half_open()
                 self.figures.changed()
 

@@ -2,11 +2,13 @@
 
 `meshnode.node.controllers.model_choice` sets the `preferred` model from the statistics collected here; initially it is
 the first. On failure, the others are tried in order. An occasional request explores another model to refresh its
-statistics, so that a once-slow model can regain traffic.
+statistics. A model that would be preferred if it were not failing or slower than usual is explored on a timer even
+under light traffic, and one good response restores its statistics, so it regains its traffic soon after it recovers.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from time import monotonic
@@ -23,9 +25,12 @@ from meshnode.models.upstream_errors import should_fail_over
 
 EXPLORE_INTERVAL_S = 20.0  # explore a model this long after its last request
 EXPLORE_ONE_IN = 20  # at most one in this many requests explores
+EXPLORE_DEGRADED_ONE_IN = 2  # the same for a degraded model
 MIN_SAMPLES = 3  # explore sooner until a model has this many samples
 WEIGHT = 0.15  # weight of the newest sample in a moving average
 OLD_WEIGHT = 0.5  # weight when the previous sample is old
+DEGRADED_SLOWDOWN = 2.0  # relative to the model's own best average latency
+DEGRADED_FAILURE_RATE = 0.1
 
 
 class GroupMemberStatistics:
@@ -35,7 +40,9 @@ class GroupMemberStatistics:
         self.calls = 0
         self.took_s = self.usd = self.failed = 0.0
         self.at = -EXPLORE_INTERVAL_S
+        self.best_took_s = math.inf  # the lowest average latency so far
         self._in_flight: deque[float] = deque()
+        self._sampled_at = self._succeeded_at = -math.inf  # start times of the latest such requests
 
     def began(self, at: float) -> None:
         """Record the start of a request."""
@@ -48,15 +55,37 @@ class GroupMemberStatistics:
         if well is None:
             return
         self.calls += 1
-        weight = max(1 / self.calls, OLD_WEIGHT if began - self.at > EXPLORE_INTERVAL_S / 2 else WEIGHT)
+        is_old = began - self._sampled_at > EXPLORE_INTERVAL_S / 2
+        self._sampled_at = max(self._sampled_at, began)
+        weight = max(1 / self.calls, OLD_WEIGHT if is_old else WEIGHT)
+        is_better = self.failed > DEGRADED_FAILURE_RATE or DEGRADED_SLOWDOWN * (at - began) < self.took_s
+        if well and ((is_old and is_better) or self.best_took_s == math.inf):
+            self.took_s, self.usd = at - began, usd  # the averages describe a past incident, or no response yet
+            self.failed = 0.0 if is_old else self.failed
         self.failed += weight * ((not well) - self.failed)
         if well:
             self.took_s += weight * (at - began - self.took_s)
             self.usd += weight * (usd - self.usd)
+            self.best_took_s = min(self.best_took_s, self.took_s)
+            self._succeeded_at = max(self._succeeded_at, began)
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether the model is failing or much slower than it has been."""
+        return self.failed > DEGRADED_FAILURE_RATE or self.took_s > DEGRADED_SLOWDOWN * self.best_took_s
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is in flight."""
+        return not self._in_flight
 
     def took(self, now: float) -> float:
-        """Return the average latency, or the age of the oldest in-flight request if that is higher."""
-        return max(self.took_s, now - self._in_flight[0]) if self._in_flight else self.took_s
+        """Return the average latency, or the age of the oldest in-flight request if that is higher.
+
+        A request that a later one has overtaken does not count: it may have hung since an outage.
+        """
+        is_stalled = self._in_flight and self._in_flight[0] >= self._succeeded_at
+        return max(self.took_s, now - self._in_flight[0]) if is_stalled else self.took_s
 
 
 class ModelGroup:
@@ -150,13 +179,22 @@ class ModelGroup:
         """Return the models in the order to try them."""
         others = [model for model in self.settings.any_of if model != self.preferred]
         self._since_try += 1
-        if self.tries and others and self._since_try >= EXPLORE_ONE_IN:
-            longest_ago = min(others, key=lambda model: self.seen[model].at)
-            seen = self.seen[longest_ago]
-            if seen.calls < MIN_SAMPLES or monotonic() - seen.at >= EXPLORE_INTERVAL_S:
-                self._since_try = 0
-                return [longest_ago, self.preferred, *(model for model in others if model != longest_ago)]
-        return [self.preferred, *others]
+        due = [model for model in others if self._should_explore(self.seen[model])] if self.tries else []
+        if not due:
+            return [self.preferred, *others]
+        self._since_try = 0
+        explored = min(due, key=lambda model: self.seen[model].at)
+        return [explored, self.preferred, *(model for model in others if model != explored)]
+
+    def _should_explore(self, member: GroupMemberStatistics) -> bool:
+        is_stale = monotonic() - member.at >= EXPLORE_INTERVAL_S
+        if self._since_try >= EXPLORE_ONE_IN:
+            return is_stale or member.calls < MIN_SAMPLES
+        if self._since_try < EXPLORE_DEGRADED_ONE_IN or not (is_stale and member.is_degraded and member.is_idle):
+            return False
+        preferred, second_usd = self.seen[self.preferred], self.settings.second_usd
+        best_took_s = 0.0 if member.best_took_s == math.inf else member.best_took_s
+        return member.usd + best_took_s * second_usd < preferred.usd + preferred.took_s * second_usd
 
     @property
     def state(self) -> OfferState:

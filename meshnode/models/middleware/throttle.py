@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -19,6 +20,7 @@ DECREASE_FACTOR = 0.7  # fraction of the concurrency that remains after an overl
 FAST_RECOVERY_FRACTION = 0.8  # recover quickly up to this fraction of the last overload level
 MIN_COOLDOWN_S, MAX_COOLDOWN_S = 0.05, 8.0  # cooldown bounds, unless the server requests longer
 COOLDOWN_DECAY = 0.8  # each success multiplies the cooldown by this
+OVERLOAD_MEMORY_S = 20.0  # an idle endpoint advertises a lowered limit for this long after an overload
 
 
 class Throttle:
@@ -39,6 +41,7 @@ class Throttle:
         self._waiting_max = waiting
         self._round = 0
         self._overload_level = float(places)  # concurrency when the last overload began
+        self._overloaded_at = -math.inf
         self._has_answered = True  # since the last overload
         self._cooldown_s = 0.0
         self._reason = ""  # the server's last overload message
@@ -57,6 +60,18 @@ class Throttle:
     def waiting(self) -> int:
         """Number of requests waiting for a slot."""
         return self._queue.size
+
+    @property
+    def advertised_places(self) -> int:
+        """The number of slots that routing should assume.
+
+        Only successes raise a lowered limit, and routing avoids an endpoint with few slots. An idle endpoint therefore
+        advertises all its slots again after a while, to attract the requests that raise the limit.
+        """
+        is_lowered_and_idle = self.allowed < self.places and not self.running
+        if is_lowered_and_idle and asyncio.get_running_loop().time() - self._overloaded_at > OVERLOAD_MEMORY_S:
+            return self.places
+        return int(self.allowed)
 
     def resize(self, places: int) -> None:
         """Set the maximum concurrency. Running requests and a lower adaptive limit are unaffected."""
@@ -135,6 +150,7 @@ class Throttle:
     def record_overload(self, began: int, wait_s: float, reason: str = "") -> None:
         """Back off after an overload response to a request from round `began`. wait_s: its retry delay, or 0."""
         self._reason = reason or self._reason
+        self._overloaded_at = asyncio.get_running_loop().time()
         if began == self._round:
             self._round += 1
             used = min(self.allowed, self.running)
