@@ -24,8 +24,8 @@ and calls the handler, which `request_handling` runs to completion. Large and re
 small unbatched packets may bypass ZeroMQ on a `direct_link` (see `direct_link_pool`, `direct_handshake` and
 `framed_tcp`). `peers` manages links, `link_events` reacts to link changes, and `timeout_sweep` checks deadlines on a
 `coarse_timer`. `reliable_delivery`, `overflow_policy`, `chunks`, `streams` and `topics` implement the per-channel
-behavior. `thread_priority` sets scheduler hints and `security` authenticates peers. Each module imports only lower
-layers.
+behavior. `thread_priority` sets scheduler hints, `security` authenticates peers, and `tunnel` carries connections to
+peers that cannot be dialled. Each module imports only lower layers.
 
 Wire protocol
 =============

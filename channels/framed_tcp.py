@@ -1,4 +1,4 @@
-"""A framed TCP connection driven by the event loop: the carrier of a direct link (`channels.direct_link`).
+"""A framed TCP connection driven by the event loop: the carrier of direct links and relay sessions.
 
 It keeps frames in order and loses those in flight when it closes. Deadlines, statistics and chunking are the channel's.
 
@@ -23,8 +23,8 @@ from channels.socket import mark_urgent, unmark_urgent
 MAX_FRAME_BYTES = 8 << 20
 #: Send buffer for a peer that is not reading; further frames are refused.
 MAX_UNSENT_BYTES = 8 << 20
-#: The connection fails if TCP gets no acknowledgement for this long (Linux only).
-ACK_TIMEOUT_MS = 1500
+#: By default, the connection fails if TCP gets no acknowledgement for this long (Linux only).
+ACK_TIMEOUT_S = 1.5
 #: Read sizes. Only a busy urgent connection uses the large one: its buffer may be mapped and unmapped on every read,
 #: which costs more than the rest of the work.
 _READ, _READ_MUCH = 16 << 10, 256 << 10
@@ -50,12 +50,18 @@ class FramedConnection:
     """
 
     def __init__(
-        self, connection: socket.socket, ended: Callable[[], None], *, initiator: bool, cipher: Cipher | None = None
+        self,
+        connection: socket.socket,
+        ended: Callable[[], None],
+        *,
+        initiator: bool,
+        cipher: Cipher | None = None,
+        ack_timeout_s: float = ACK_TIMEOUT_S,
     ) -> None:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if sys.platform == "linux":
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ACK_TIMEOUT_MS)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(ack_timeout_s * 1000))
         self._connection = connection
         self._descriptor = connection.fileno()
         self._loop = asyncio.get_running_loop()

@@ -357,7 +357,7 @@ class Peers:
         The timeout equals the time the path was in use, within bounds: a path that served one request rarely serves
         another, and every open path costs heartbeats.
         """
-        if peer.in_flight or peer.serving or peer.queued():
+        if peer.in_flight or peer.serving or peer.queued() or (peer.path is not None and peer.path.persistent):
             return False
         idle_timeout_s = self._timing.idle_s
         if peer.path is not None:

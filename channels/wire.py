@@ -19,7 +19,7 @@ class Path:
     `link` is the wire's handle for the connection. A path is never reused after it goes down.
     """
 
-    __slots__ = ("address", "link", "opened_at", "outbound", "owner", "peer", "source", "up")
+    __slots__ = ("address", "link", "opened_at", "outbound", "owner", "peer", "persistent", "source", "up")
 
     def __init__(self, peer: str, link: Any, *, outbound: bool, address: str, opened_at: float) -> None:
         self.peer = peer
@@ -29,6 +29,7 @@ class Path:
         self.up = not outbound
         self.opened_at = opened_at
         self.owner: Any = None  # the channel's record of the peer
+        self.persistent = False  # stays open while idle
         self.source = -1  # the connection's file descriptor, if it has one
 
 

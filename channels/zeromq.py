@@ -14,6 +14,7 @@ from channels.security import Security
 from channels.spec import CHANNELS, ChannelSpec, Limits, Timing
 from channels.thread_priority import LOOP_SLICE_S, set_time_slice
 from channels.transport import ChannelName, Handler, MakeError
+from channels.tunnel import Tunnels
 from channels.zmq_wire import ZmqWire
 
 
@@ -34,6 +35,7 @@ async def open_channels(
     timing: Timing | None = None,
     codec: Codec | None = None,
     left: Callable[[str], None] | None = None,
+    tunnels: Tunnels | None = None,
     specs: tuple[ChannelSpec, ...] = CHANNELS,
 ) -> ChannelSet:
     """Bind the channels to `base_port` + 1 through + 4 (0: free ports) and serve `handler` on all of them.
@@ -43,6 +45,7 @@ async def open_channels(
     make_error: converts a fault to the exception that callers see.
     security: enables CURVE on every socket; None disables encryption and authentication.
     left(peer): called when a link on any channel is lost or fails to connect, but not when an idle link closes.
+    tunnels: carries the connections to peers that cannot be dialled at their addresses.
 
     Also requests short time slices for the event loop thread (`channels.thread_priority`). Raises ValueError for an
     invalid id, and AddressInUse if a port is taken, leaving nothing bound.
@@ -57,7 +60,8 @@ async def open_channels(
     try:
         for spec in specs:
             port = base_port + spec.port_offset if base_port else "*"
-            wire = ZmqWire(node_id, spec, f"tcp://{host}:{port}", limits=limits, timing=timing, security=security)
+            address = f"tcp://{host}:{port}"
+            wire = ZmqWire(node_id, spec, address, limits=limits, timing=timing, security=security, tunnels=tunnels)
             wires.append(wire)
             wire.receiver = routers[spec.name] = Router(
                 node_id,

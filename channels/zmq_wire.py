@@ -33,6 +33,7 @@ from channels.security import Security, ZapHandler
 from channels.socket import LoopSocket, receive
 from channels.spec import ChannelSpec, Limits, Timing
 from channels.thread_priority import is_io_thread, lower_priority, set_time_slice, threads
+from channels.tunnel import TunnelEntrance, Tunnels
 from channels.wire import Path, Receiver, Sent
 
 CLOSE_LINGER_MS = 200
@@ -73,12 +74,15 @@ class ZmqWire:
         limits: Limits,
         timing: Timing,
         security: Security | None = None,
+        tunnels: Tunnels | None = None,
     ) -> None:
         """Bind `address` ("tcp://host:port", port 0 for a free one). Raises AddressInUse."""
         self.node_id = node_id
         self._spec = spec
         self._limits = limits
         self._security = security
+        self._tunnels = tunnels
+        self._tunnelled: dict[bytes, asyncio.Task[None]] = {}  # by link, while the tunnel is open
         self._loop = asyncio.get_running_loop()
         others = threads()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
@@ -200,22 +204,23 @@ class ZmqWire:
 
     def connect(self, peer: str, address: str, key: bytes | None) -> Path:
         """Start connecting. The channel queues packets until `on_up`."""
-        other = self._by_address.get(address)
-        if other is not None:
-            # A new node id at the same address means that the previous node has exited.
-            self.disconnect(other)
-            self.receiver.on_down(other, f"{address} now belongs to {peer}")
+        if self._security is not None and not key:
+            raise ChannelError(f"{peer} has no public key; a secured channel cannot connect to it")
         self._count += 1
         link = b"L%d" % self._count
         path = Path(peer, link, outbound=True, address=address, opened_at=self._loop.time())
+        if self._tunnels is not None and self._tunnels.is_needed(peer):
+            address = path.address = self._open_tunnel(self._tunnels, path)
+        other = self._by_address.get(address)
+        if other is not None:
+            # A new node id at the same address means that the previous node has exited.
+            self._fail(other, f"{address} now belongs to {peer}")
         announcement = Announcement(VERSION, self.node_id, peer, secrets.token_bytes(8))
         socket = self._connecting
         socket.setsockopt(zmq.ROUTING_ID, msgspec.msgpack.encode(announcement))
         # Our local id for this connection. Set raw, because not all pyzmq versions have a typed option.
         socket.setsockopt(zmq.CONNECT_ROUTING_ID, link)
-        if self._security is not None:
-            if not key:
-                raise ChannelError(f"{peer} has no public key; a secured channel cannot connect to it")
+        if self._security is not None and key:
             socket.setsockopt(zmq.CURVE_SERVERKEY, key)
             socket.setsockopt(zmq.CURVE_PUBLICKEY, self._security.public_key)
             socket.setsockopt(zmq.CURVE_SECRETKEY, self._security.secret_key)
@@ -226,6 +231,23 @@ class ZmqWire:
             raise ChannelError(f"cannot connect to {address}: {error.strerror}") from None
         self._outbound[link] = self._by_address[address] = path
         return path
+
+    def _open_tunnel(self, tunnels: Tunnels, path: Path) -> str:
+        """Return the local address of a new tunnel to the path's peer."""
+        try:
+            entrance = TunnelEntrance(partial(tunnels.dial, path.peer, self._spec.name), partial(self._fail, path))
+        except OSError as error:
+            raise ChannelError(f"cannot open a tunnel: {error.strerror}") from None
+        path.persistent = tunnels.is_persistent(path.peer)
+        self._tunnelled[path.link] = entrance.task
+        entrance.task.add_done_callback(lambda _: self._tunnelled.pop(path.link))
+        return entrance.address
+
+    def _fail(self, path: Path, why: str) -> None:
+        """Close an outbound path and report it, unless it is closed already."""
+        if path.link in self._outbound and not self._connecting.closed:
+            self.disconnect(path)
+            self.receiver.on_down(path, why)
 
     def send(self, path: Path, frame: bytes, body: bytes | memoryview | None = None) -> Sent:
         """Hand one packet to ZeroMQ."""
@@ -273,6 +295,8 @@ class ZmqWire:
                 self._finish_reading()
                 with suppress(zmq.ZMQError):  # ZeroMQ may have disconnected already
                     self._connecting.disconnect(path.address)
+                if (tunnel := self._tunnelled.get(path.link)) is not None:
+                    tunnel.cancel()
         elif self._inbound.pop(path.link, None) is not None and self._by_source.get(path.source) is path:
             del self._by_source[path.source]
             shut_down_inbound(path.source, self.address)
@@ -354,6 +378,7 @@ class ZmqWire:
         self._process_disconnects()
         path = Path(peer, link, outbound=False, address="", opened_at=self._loop.time())
         path.source = source
+        path.persistent = self._tunnels is not None and self._tunnels.is_persistent(peer)
         self._inbound[link] = self._by_source[source] = path
         self.receiver.on_up(path)
         if path.up:
@@ -397,12 +422,11 @@ class ZmqWire:
             path.up = True
             self.receiver.on_up(path)
         elif event & _HANDSHAKE_FAILED:
-            self.disconnect(path)
-            self.receiver.on_down(path, "it rejected our key" if self._security else "it does not speak our protocol")
+            why = "it rejected our key" if self._security else "it does not speak our protocol"
+            self._fail(path, f"{why}, or its tunnel closed" if path.link in self._tunnelled else why)
         elif path.up and value == path.source:
             # The descriptor check ignores late events from an earlier connection to the same address.
-            self.disconnect(path)
-            self.receiver.on_down(path, "the connection was lost")
+            self._fail(path, "the connection was lost")
 
     def _on_in_event(self, monitor: zmq.Socket[bytes], head: bytes) -> None:
         event, value = _EVENT.unpack(head)
@@ -429,7 +453,16 @@ class ZmqWire:
         if self._guard is not None:
             self._guard.close()
         # Terminating waits for the I/O thread, so it must not happen on the loop.
-        self.terminated = self._loop.run_in_executor(None, self._context.term)
+        terminating = self._loop.run_in_executor(None, self._context.term)
+        self.terminated = self._loop.create_task(self._close_tunnels(terminating))
+
+    async def _close_tunnels(self, terminating: asyncio.Future[None]) -> None:
+        await terminating
+        if self._tunnelled:
+            _, pending = await asyncio.wait(self._tunnelled.values(), timeout=CLOSE_LINGER_MS / 1000)
+            for tunnel in pending:
+                tunnel.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
 
 
 def shut_down_inbound(descriptor: int, address: str) -> None:

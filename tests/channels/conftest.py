@@ -38,6 +38,23 @@ def echo(incoming: Incoming) -> bytes:
     return incoming.body
 
 
+class EveryPeerTunnelled:
+    """Implements `Tunnels` with a plain connection to the peer's address."""
+
+    def __init__(self, channels: Callable[[], ChannelSet]) -> None:
+        self._channels = channels
+
+    def is_needed(self, _peer: str) -> bool:
+        return True
+
+    def is_persistent(self, _peer: str) -> bool:
+        return False
+
+    async def dial(self, peer: str, channel: ChannelName) -> socket.socket:
+        host, _, port = self._channels()[channel].peers.get(peer).address.removeprefix("tcp://").rpartition(":")
+        return socket.create_connection((host.strip("[]"), int(port)))
+
+
 class Mesh:
     """Opens nodes of one implementation, introduces them to each other, and closes them all."""
 
@@ -61,6 +78,8 @@ class Mesh:
         **options: Any,
     ) -> ChannelSet:
         options["specs"] = specs
+        if self.kind == "tunnel":
+            options["tunnels"] = EveryPeerTunnelled(lambda: node)
         if self.kind == "memory":
             node = self.network.open(node_id, handler=handler, limits=limits, timing=timing, **options)
         else:
@@ -98,9 +117,9 @@ class Mesh:
         assert self.unhandled == []  # nothing a peer sends may reach the loop as an exception
 
 
-@pytest.fixture(params=["zeromq", "direct", "memory", "json"])
+@pytest.fixture(params=["zeromq", "direct", "tunnel", "memory", "json"])
 async def mesh(request: pytest.FixtureRequest) -> AsyncIterator[Mesh]:
-    """A mesh over ZeroMQ, the same with direct links, over memory, and over ZeroMQ with another codec."""
+    """A mesh over ZeroMQ, the same with direct links or tunnels, over memory, and over ZeroMQ with another codec."""
     mesh = Mesh(request.param)
     yield mesh
     await mesh.close()
