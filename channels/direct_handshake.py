@@ -15,7 +15,7 @@ import asyncio
 import secrets
 import socket
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import msgspec
 
@@ -23,6 +23,8 @@ HANDSHAKE_TIMEOUT_S = 2.0
 TOKEN_BYTES = KEY_BYTES = 32
 #: Limit on connections that have not sent their token yet.
 MAX_PENDING = 64
+#: Every token starts with this, so that the port can serve other protocols too.
+PREFIX = b"D"
 _ACCEPTED = b"\x01"
 
 
@@ -34,47 +36,41 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
 
 
 class LinkAcceptor:
-    """Issues tickets, and accepts the connections that present them on a bound socket, which it owns."""
+    """Issues tickets, and verifies the connections that present them."""
 
-    def __init__(self, listener: socket.socket, *, encrypted: bool) -> None:
-        self._listener = listener
+    def __init__(self, *, encrypted: bool) -> None:
         self._encrypted = encrypted
         self._loop = asyncio.get_running_loop()
         self._expected: dict[bytes, Callable[[socket.socket], None]] = {}
         self._pending: dict[asyncio.Task[None], socket.socket] = {}
-        listener.listen()
-        self._loop.add_reader(listener.fileno(), self._accept)
 
     def issue(self, on_connect: Callable[[socket.socket, Ticket], None]) -> Ticket:
         """Return a new ticket. `on_connect` gets the connection if it arrives within the handshake timeout."""
-        ticket = Ticket(secrets.token_bytes(TOKEN_BYTES), secrets.token_bytes(KEY_BYTES) if self._encrypted else b"")
+        token = PREFIX + secrets.token_bytes(TOKEN_BYTES - len(PREFIX))
+        ticket = Ticket(token, secrets.token_bytes(KEY_BYTES) if self._encrypted else b"")
         self._expected[ticket.token] = lambda connection: on_connect(connection, ticket)
         self._loop.call_later(HANDSHAKE_TIMEOUT_S, self._expected.pop, ticket.token, None)
         return ticket
 
     async def close(self) -> None:
-        """Stop listening and abort the handshakes in progress."""
-        self._loop.remove_reader(self._listener.fileno())
-        self._listener.close()
+        """Abort the handshakes in progress."""
         for task in self._pending:
             task.cancel()
         if self._pending:
             await asyncio.wait(self._pending)
 
-    def _accept(self) -> None:
-        with suppress(OSError):
-            connection, _ = self._listener.accept()
-            if len(self._pending) >= MAX_PENDING:
-                connection.close()
-                return
-            connection.setblocking(False)
-            task = self._loop.create_task(self._verify(connection))
-            self._pending[task] = connection
-            task.add_done_callback(self._finished)
+    def accept(self, connection: socket.socket) -> None:
+        """Take over a non-blocking connection whose input is still unread."""
+        if len(self._pending) >= MAX_PENDING:
+            connection.close()
+            return
+        task = self._loop.create_task(self._verify(connection))
+        self._pending[task] = connection
+        task.add_done_callback(self._finished)
 
     async def _verify(self, connection: socket.socket) -> None:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            on_connect = self._expected.pop(await _receive_exactly(connection, TOKEN_BYTES), None)
+            on_connect = self._expected.pop(await receive_exactly(connection, TOKEN_BYTES), None)
             if on_connect is None:
                 raise ConnectionRefusedError("unknown token")
             await self._loop.sock_sendall(connection, _ACCEPTED)
@@ -95,12 +91,13 @@ async def dial(host: str, port: int, ticket: Ticket) -> socket.socket:
         connection.setblocking(False)
         await loop.sock_connect(connection, address)
         await loop.sock_sendall(connection, ticket.token)
-        await _receive_exactly(connection, len(_ACCEPTED))
+        await receive_exactly(connection, len(_ACCEPTED))
         on_failure.pop_all()
     return connection
 
 
-async def _receive_exactly(connection: socket.socket, size: int) -> bytes:
+async def receive_exactly(connection: socket.socket, size: int) -> bytes:
+    """Read `size` bytes from a non-blocking socket, and no more. Raises OSError."""
     loop, received = asyncio.get_running_loop(), b""
     while len(received) < size:
         part = await loop.sock_recv(connection, size - len(received))

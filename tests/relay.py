@@ -38,6 +38,7 @@ class TcpRelay:
         self._is_cut = False
         self._tasks: set[asyncio.Task[None]] = set()
         self.passed = 0  # bytes, both ways
+        self.recorded: bytearray | None = None  # set to collect those bytes
 
     @property
     def address(self) -> str:
@@ -102,6 +103,8 @@ class TcpRelay:
                     writer.write_eof()
                     return
                 self.passed += len(data)
+                if self.recorded is not None:
+                    self.recorded += data
                 writer.write(data)
                 await writer.drain()
 

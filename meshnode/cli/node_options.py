@@ -70,6 +70,12 @@ _OPTIONS = (
         "--gossip-transport", metavar="udp|tcp", help="Use tcp on every node if the network blocks UDP [udp]."
     ),
     click.option(
+        "--outbound-only",
+        is_flag=True,
+        default=None,
+        help="Accept no connections, and use one TCP port of a member as a relay [detected at join].",
+    ),
+    click.option(
         "--direct-links",
         is_flag=True,
         default=None,

@@ -1,13 +1,18 @@
-"""Parses and formats HOST:PORT addresses."""
+"""Parses and formats HOST:PORT addresses, and relates them to this machine's own."""
 
 from __future__ import annotations
 
 import errno
+import ipaddress
 import socket
 
 from meshnode.errors import ConfigError
 
 BASE_PORT = 7700
+#: Stands for the default route. TEST-NET-1 (RFC 5737) is only looked up in the routing table; nothing is sent to it.
+ANY_HOST = "192.0.2.1:9"
+#: Ends the address of an outbound-only member, which cannot be dialled (`meshnode.cluster.relay.routes`).
+VIRTUAL_SUFFIX = f".invalid:{BASE_PORT}"
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -33,6 +38,11 @@ def has_port(address: str) -> bool:
     return address.count(":") == 1 or "]:" in address
 
 
+def is_virtual(address: str) -> bool:
+    """Return whether "host:port" stands for a route through a relay."""
+    return address.endswith(VIRTUAL_SUFFIX)
+
+
 def is_local_address(host: str) -> bool:
     """Return whether an IP address belongs to this machine and can be bound."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -41,3 +51,38 @@ def is_local_address(host: str) -> bool:
         except OSError as error:
             return error.errno != errno.EADDRNOTAVAIL
     return True
+
+
+def is_ip(host: str) -> bool:
+    """Return whether a host is an IP address rather than a name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def is_own_ip(host: str) -> bool:
+    """Return whether a host is an IP address of this machine. Names are not resolved."""
+    return is_ip(host) and is_local_address(host)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is reachable only from this machine."""
+    try:
+        return ipaddress.ip_address(host.strip("[]").partition("%")[0]).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def source_host(address: str) -> str | None:
+    """Return the local address that the routing table picks for "ip:port". None for a name, or without a route."""
+    host, port = split_address(address)
+    if not is_ip(host):
+        return None
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, port))
+            return str(probe.getsockname()[0])
+    except OSError:
+        return None

@@ -83,7 +83,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         membership = self._membership(bound, work, secured)
         events = self._events(membership)
         if config.direct_links:
-            links = LinkNegotiator(self.mesh, bound.channels, bound.link_listener, encrypted=secured is not None)
+            links = LinkNegotiator(self.mesh, bound.channels, bound.network.port, encrypted=secured is not None)
             self.stack.push_async_callback(links.close)
             self.dispatch.on_left(links.peer_left)
         replication = self._replication(bound)
@@ -126,6 +126,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             http=bound.http,
             secured=secured,
             work=work,
+            network=bound.network,
             membership=membership,
             events=events,
             replication=replication,
@@ -156,18 +157,23 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         self.stack.callback(membership_log.flush)
 
         def changed(change: MemberChange) -> None:
+            bound.network.routes.update(change.member)
             self.directory.apply(change)
             membership_log.record(change)
+
+        def forgotten(node_id: str) -> None:
+            bound.network.routes.forget(node_id)
+            self.directory.forget(node_id)
 
         public_key = secured.allowlist.public_key if secured else b""
         membership = Membership(
             record_of(self.identity.node_id, self.name, config, bound, programs=work.programs, public_key=public_key),
-            bound.gossip,
+            bound.network,
             request=self.dispatch.request,
             introduce=secured.allowlist.introduce if secured else introduce,
             forget=secured.allowlist.forget if secured else forget,
             changed=changed,
-            forgotten=self.directory.forget,
+            forgotten=forgotten,
             peers_file=config.data_dir / PEERS_FILE if config.data_dir is not None else None,
             fail=self.fail,
             mesh_id=load_mesh_id(config.data_dir),
@@ -175,6 +181,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             envelope=secured.envelope if secured else None,
             authority=secured.authority if secured else None,
         )
+        bound.network.attach(membership)
         if secured is not None:
             secured.attach(channels, membership)
         for kind, responder in membership.responders().items():

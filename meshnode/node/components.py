@@ -11,14 +11,13 @@ import structlog
 
 from channels.transport import Channels
 from meshnode.cluster.membership.service import Membership
+from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.cluster.security.factory import warn_if_open
-from meshnode.core.addresses import split_address
 from meshnode.core.node_identity import begin_founding, end_founding, is_founding, save_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.detached.api import DetachedRuns
 from meshnode.errors import ConfigError
 from meshnode.models.service import Models
-from meshnode.node.addresses import may_move, new_host_of
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
 from meshnode.node.state_backend import NodeStateBackend
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.parts")
 
-_ADDRESS_S = 2.0  # interval between checks of the advertised address
 _REGISTERED_S = 2.0  # how long a start waits for the variables that the app declares
 
 
@@ -52,6 +50,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     http: str | None  # the local "host:port" of the HTTP listener
     secured: MeshSecurity | None  # None: this mesh has no key
     work: TaskService
+    network: RelayNetwork
     membership: Membership
     events: NodeEvents
     replication: Replication
@@ -72,6 +71,8 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         expect = config.bootstrap_expect
         if self.membership.mesh_id is None and (expect or 1) > 1 and not config.seeds:
             raise ConfigError(f"bootstrap_expect {expect}, but no seeds; name the other nodes as seeds")
+        if self.membership.mesh_id is None and config.outbound_only and not config.seeds:
+            raise ConfigError("an outbound-only node cannot found a mesh; name a reachable member with --seed")
         self.work.on_version(self._follow_version)
         founded = await self.membership.join(config.seeds, config.join_timeout_s, expect=expect)
         mesh_id = self.membership.mesh_id
@@ -84,8 +85,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             log.warning(f"{exposure.problem}; {exposure.advice}")
         if self.secured is not None:
             self.supervisor.start("certificates", self.secured.watch_certificates)
-        if may_move(self.config):
-            self.supervisor.start("own address", self._follow_address)
+        self.supervisor.start("own address", self.network.monitor.run)
         await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)
         end_founding(config.data_dir)
         await self.home.open()
@@ -117,16 +117,6 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         self.membership.set_app(version)
         self.ecosystems.follow_version(version)
 
-    async def _follow_address(self) -> None:
-        while True:
-            await asyncio.sleep(_ADDRESS_S)
-            me = self.membership.me
-            peers = [member.address for member in self.membership.members() if member.node_id != me.node_id]
-            host = new_host_of(self.config, split_address(me.address)[0], peers)
-            if host is not None:
-                log.warning("this machine's address changed", was=me.address, host=host)
-                self.membership.move(host)
-
     async def leave(self) -> None:
         """After the drain: hand over votes and leases, announce the departure, and let the workers become idle."""
         limit_s = self.config.leave_timeout_s
@@ -151,6 +141,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         return {
             "membership": {"status": "ok", "alive": living, "refuted": self.membership.statistics()["refuted"]},
             "channels": {"status": "ok"},
+            "network": self.network.describe(),
             **self.home.health(),
             "workers": {"status": "degraded" if workers.get("given_up") else "ok", **workers},
             "model": model_health(self._model_usage()),

@@ -9,9 +9,10 @@ from typing import Any, ClassVar
 
 import structlog
 
-from channels.direct_handshake import HANDSHAKE_TIMEOUT_S, TOKEN_BYTES, LinkAcceptor, Ticket, dial
+from channels.direct_handshake import HANDSHAKE_TIMEOUT_S, PREFIX, TOKEN_BYTES, LinkAcceptor, Ticket, dial
 from channels.framed_tcp import cipher_for
 from channels.transport import Channel, ChannelName, Channels
+from meshnode.cluster.relay.shared_port import SharedPort
 from meshnode.core.addresses import split_address
 from meshnode.errors import ConfigError, MeshError
 from meshnode.mesh import Caller, Member, Mesh, Request
@@ -35,13 +36,16 @@ class OpenDirectLink(Request[Ticket], array_like=True, frozen=True):
 
 
 class LinkNegotiator:
-    """Requests and grants direct links. Without a `listener` it only requests them."""
+    """Requests and grants direct links. Without a `port` it only requests them."""
 
-    def __init__(self, mesh: Mesh, channels: Channels, listener: socket.socket | None, *, encrypted: bool) -> None:
+    def __init__(self, mesh: Mesh, channels: Channels, port: SharedPort | None, *, encrypted: bool) -> None:
         self._mesh = mesh
         self._channels: dict[ChannelName, Channel] = {name: channels[name] for name in LINKED_CHANNELS}
         self._encrypted = encrypted
-        self._acceptor = None if listener is None else LinkAcceptor(listener, encrypted=encrypted)
+        self._acceptor: LinkAcceptor | None = None
+        if port is not None:
+            self._acceptor = LinkAcceptor(encrypted=encrypted)
+            port.handlers[PREFIX] = self._acceptor.accept
         self._not_before: dict[tuple[str, ChannelName], float] = {}
         self._attempts: set[asyncio.Task[None]] = set()
         mesh.serve(OpenDirectLink, self._grant)
@@ -69,8 +73,10 @@ class LinkNegotiator:
         if now < self._not_before.get((peer_id, name), now):
             return
         peer = next((member for member in self._mesh.members() if member.node_id == peer_id), None)
+        if peer is None or peer.outbound_only or me.outbound_only:
+            return
         # Only one side initiates: a client, which has no listener, or else the node with the greater id.
-        if peer is not None and peer.role == "node" and (me.role == "client" or me.node_id > peer_id):
+        if peer.role == "node" and (me.role == "client" or me.node_id > peer_id):
             self._not_before[peer_id, name] = now + RETRY_AFTER_S
             task = asyncio.create_task(self._open(name, peer))
             self._attempts.add(task)

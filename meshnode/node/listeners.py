@@ -22,11 +22,13 @@ from meshnode import __version__
 from meshnode.cluster.membership.messages import Record
 from meshnode.cluster.membership.release_info import NOT_REACHED, ReleaseInfo
 from meshnode.cluster.membership.udp_transport import open_socket
+from meshnode.cluster.relay.monitor import Policy
+from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
 from meshnode.models.cache import TAG as LM_CACHE_TAG
-from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, http_address
+from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, local_address, may_move
 from meshnode.server.http_server import listen
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ class BoundSockets(msgspec.Struct, frozen=True):
 
     channels: Channels
     gossip: socket.socket
-    link_listener: socket.socket | None  # None: this node accepts no direct links
+    network: RelayNetwork
     http_listener: socket.socket | None  # None: this node serves no HTTP
     http: str | None  # the local "host:port" of the HTTP listener
 
@@ -53,6 +55,8 @@ async def bind(
 ) -> BoundSockets:
     """Bind all sockets and register their cleanup on `stack`. Raises ConfigError."""
     base = config.port
+    policy = Policy(config.seeds, outbound_only=config.outbound_only, may_move=may_move(config))
+    network = RelayNetwork(node_id, secured.envelope if secured else None, policy)
     with _as_config_error():
         channels = await open_channels(
             node_id,
@@ -62,29 +66,34 @@ async def bind(
             make_error=from_fault,
             left=dispatch.left,
             security=secured.allowlist.security if secured else None,
+            tunnels=network,
         )
         stack.push_async_callback(channels.close)
         dispatch.attach(channels)
-        gossip, link_listener = _gossip_and_link_listener(config)
+        gossip, tcp_listener = _bind_base_port(config)
         stack.callback(gossip.close)
-        if link_listener is not None:
-            stack.callback(link_listener.close)
+        if tcp_listener is not None:
+            stack.callback(tcp_listener.close)
+    local = {name: local_address(config.bind, _port_of(address)) for name, address in channels.addresses.items()}
+    network.use_sockets(gossip, tcp_listener, local)
     listener = _listen(config, stack)
     return BoundSockets(
         channels,
         gossip,
-        link_listener,
+        network,
         listener,
-        None if listener is None else http_address(config, listener.getsockname()[1]),
+        None if listener is None else local_address(config.http_bind, listener.getsockname()[1]),
     )
 
 
-def _gossip_and_link_listener(config: Config) -> tuple[socket.socket, socket.socket | None]:
-    """Gossip's socket, and the listener for direct links on the same TCP port, if enabled and free."""
+def _bind_base_port(config: Config) -> tuple[socket.socket, socket.socket | None]:
+    """Gossip's socket, and the TCP socket on the same port for relaying and direct links, if needed and free."""
     port = config.port + GOSSIP if config.port else 0
     for tries_left in reversed(range(1 if port else PORT_ATTEMPTS)):
         gossip = open_socket(config.bind, port, transport=config.gossip_transport)
-        if not config.direct_links or config.role != "node" or config.gossip_transport != "udp":
+        if config.gossip_transport == "tcp":
+            return gossip, gossip
+        if config.role != "node" or config.outbound_only:
             break
         with contextlib.suppress(AddressInUse, ConfigError):
             return gossip, open_socket(config.bind, gossip.getsockname()[1], transport="tcp")
@@ -121,6 +130,7 @@ def record_of(
             battery=has_battery(),
             batch_job=is_batch_job(),
             diskless=config.data_dir is None,
+            outbound_only=config.outbound_only,
         ).add_to(_tags_of(config)),
         programs=programs,
         key=public_key,

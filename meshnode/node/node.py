@@ -255,7 +255,7 @@ class Node:
             "node_id": self.node_id,
             "mesh_id": self.mesh_id,
             "pid": os.getpid(),
-            "gossip": me.address,
+            "gossip": self._running().network.monitor.direct.address,
             "http": self._running().http,
             "channels": dict(me.channels),
             **({"tls_fingerprint": self._http.tls.fingerprint} if self._http and self._http.tls else {}),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from meshnode.cluster.security.factory import is_loopback
+from meshnode.core.addresses import is_loopback
 from meshnode.core.config.models import settings_of
 from meshnode.core.text.redaction import url_secrets
 from meshnode.errors import ConfigError

@@ -145,6 +145,15 @@ class Prober:
         _, backoff = self._retries.get(target.record.node_id, (0, 0))
         backoff = backoff_delay(backoff, self._settings.retry_max_ticks, minimum=self._settings.retry_interval_ticks)
         self._retries[target.record.node_id] = (now + backoff, backoff)
+        self._retry(target)
+
+    def reconnect(self, target: MemberEntry | None) -> None:
+        """Reset the backoff of all dead members, and ping `target` now, because this node's network has changed."""
+        self._retries.clear()
+        if target is not None:
+            self._retry(target)
+
+    def _retry(self, target: MemberEntry) -> None:
         sequence = self._ping(target)
         self._retried[sequence] = target
         self._timers.after(self._settings.probe_interval_ticks, self._retried.pop, sequence, None)

@@ -9,6 +9,9 @@
 The member is stateless and its response is never larger than the request, so spoofing gives no amplification. All seed
 addresses are tried concurrently and the first response wins. Failed rounds are retried with backoff until the timeout;
 the error then gives the reason for each seed.
+
+A seed that does not respond promptly is also asked on its relay port. Before the state exchange, the `Network` decides
+whether this node joins directly or through the seed as its relay.
 """
 
 from __future__ import annotations
@@ -19,12 +22,13 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import TypeAlias
 
 import msgspec
 
 from channels.spec import CHANNELS, COORDINATION
 from meshnode.cluster.membership.messages import (
-    DATAGRAM_BYTES,
+    PACKET_BYTES,
     Alive,
     IdentityHolder,
     JoinRejection,
@@ -34,6 +38,7 @@ from meshnode.cluster.membership.messages import (
     decode_update,
     encode,
 )
+from meshnode.cluster.membership.network import Network, SeedContact
 from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.udp_transport import GossipTransport, SocketAddress, address_of
 from meshnode.cluster.membership.zmtp_greeting import mechanism_at
@@ -47,14 +52,20 @@ _RESEND_S = 0.2
 _ENTER_S = 5.0  # state exchange timeout before trying the next seed
 _BACKOFF_S, _BACKOFF_MAX_S = 0.1, 2.0
 
+_Reply: TypeAlias = JoinResponse | JoinRejection | None
+
 
 class Refused(Exception):
-    """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too."""
+    """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too.
 
-    def __init__(self, reason: str, *, final: bool, joiner: str = "") -> None:
+    redirect: the address of a member to try instead.
+    """
+
+    def __init__(self, reason: str, *, final: bool, joiner: str = "", redirect: str = "") -> None:
         super().__init__(reason)
         self.final = final
         self.joiner = joiner
+        self.redirect = redirect
 
 
 class SeedIsSelf(Exception):
@@ -70,6 +81,7 @@ class SeedJoiner(msgspec.Struct):
     node_id: str
     name: str
     mesh_id: str | None
+    network: Network | None = None  # None: no relays
     has_key: bool = False  # whether this node has a mesh key
     expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
     hopeless: bool = False  # set when retrying cannot help
@@ -149,10 +161,14 @@ class SeedJoiner(msgspec.Struct):
             await asyncio.gather(*tasks, return_exceptions=True)
         return False
 
-    async def _complete_join(self, seed: str, answer: JoinResponse, deadline: float) -> None:
+    async def _complete_join(self, seed: str, contact: SeedContact, deadline: float) -> None:
         """Complete the join through the member at `seed`. Raises Refused or MeshError."""
+        answer, loop = contact.response, asyncio.get_running_loop()
+        remaining_s = deadline - loop.time()
+        if self.network is not None:
+            await self.network.prepare(contact)
         try:
-            async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _ENTER_S)):
+            async with asyncio.timeout(min(remaining_s, _ENTER_S)):
                 await self.enter(answer)
         except (Unreachable, TimeoutError) as error:
             if (elsewhere := await self._mismatched_address(seed, answer)) is not None:
@@ -174,7 +190,7 @@ class SeedJoiner(msgspec.Struct):
                 hosts.append(set())
         return None if hosts[0] & hosts[1] else decoded.record.address
 
-    async def _contact_seed(self, seed: str, deadline: float) -> JoinResponse:
+    async def _contact_seed(self, seed: str, deadline: float, *, may_redirect: bool = True) -> SeedContact:
         try:
             split_address(seed)
             async with asyncio.timeout(5.0):
@@ -186,7 +202,7 @@ class SeedJoiner(msgspec.Struct):
         except OSError as error:
             raise Refused(f"the name can't be resolved ({error.strerror})", final=False) from None
         attempts = [asyncio.ensure_future(self._contact_address(address, deadline)) for address in addresses]
-        failure: Exception = Refused("the name resolves to no address", final=False)
+        failure = Refused("the name resolves to no address", final=False)
         try:
             for answer in asyncio.as_completed(attempts):
                 try:
@@ -199,30 +215,67 @@ class SeedJoiner(msgspec.Struct):
             for task in attempts:
                 task.cancel()
             await asyncio.gather(*attempts, return_exceptions=True)
+        if may_redirect and failure.redirect:
+            return await self._contact_seed(failure.redirect, deadline, may_redirect=False)
         raise failure
 
-    async def _contact_address(self, address: SocketAddress, deadline: float) -> JoinResponse:
-        decoded = await self._request(address, deadline)
+    async def _contact_address(self, address: SocketAddress, deadline: float) -> SeedContact:
+        decoded, over_tcp = await self._request_either_way(address, deadline)
         if decoded is None:
             raise await self._diagnose_timeout(address, deadline)
         if isinstance(decoded, JoinRejection):
-            raise Refused(decoded.reason, final=not decoded.retry, joiner=decoded.node_id if decoded.retry else "")
-        return decoded
+            joiner = decoded.node_id if decoded.retry and not decoded.redirect else ""
+            raise Refused(decoded.reason, final=not decoded.retry, joiner=joiner, redirect=decoded.redirect)
+        return SeedContact(decoded, address_of(address), over_tcp)
 
-    async def _request(self, address: SocketAddress, deadline: float) -> JoinResponse | JoinRejection | None:
-        """Send a join request and return the response, or None on timeout. Raises SeedIsSelf."""
+    async def _request_either_way(self, address: SocketAddress, deadline: float) -> tuple[_Reply, bool]:
+        """Return the response, and whether only the relay port gave one. Raises SeedIsSelf."""
+        if self.network is not None and self.network.skips_gossip_socket:
+            return await self._request_over_tcp(address, deadline), True
+        fallback = asyncio.ensure_future(self._request_over_tcp(address, deadline, delay_s=_RESEND_S))
+        try:
+            response = await self._request(address, deadline, fallback)
+            return (response, False) if response is not None else (await fallback, True)
+        except SeedIsSelf:
+            # With `ssh -L 7700:...`, UDP to this address reaches this node, but TCP reaches the seed.
+            if (response := await self._request_over_tcp(address, deadline)) is None:
+                raise
+            return response, True
+        finally:
+            fallback.cancel()
+
+    async def _request_over_tcp(self, address: SocketAddress, deadline: float, delay_s: float = 0.0) -> _Reply:
+        """Return the response on the relay port, or None if there is none or it is this node's own."""
+        if self.network is None:
+            return None
+        request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
+        with suppress(TimeoutError, Refused):
+            async with asyncio.timeout_at(deadline):
+                await asyncio.sleep(delay_s)
+                response = await self.network.request_over_tcp(address_of(address), request)
+            responder = read_answer(response, None) if isinstance(response, JoinResponse) else response
+            return response if responder is not None and responder.node_id != self.node_id else None
+        return None
+
+    async def _request(
+        self, address: SocketAddress, deadline: float, fallback: asyncio.Future[_Reply] | None = None
+    ) -> _Reply:
+        """Send a join request as a datagram and return the response, or None on timeout. Raises SeedIsSelf.
+
+        The timeout restarts when `fallback` gets a response, so that a slow seed is not mistaken for blocked UDP.
+        """
         loop = asyncio.get_running_loop()
         request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
-        bare = len(self.seal(request))
-        request = JoinRequest(
-            request.nonce, self.node_id, self.name, request.mesh_id, bytes(max(0, DATAGRAM_BYTES - 2 - bare))
-        )
+        request = msgspec.structs.replace(request, padding=bytes(max(0, PACKET_BYTES - 2 - len(self.seal(request)))))
         answer = self._waiting[request.nonce] = loop.create_future()
         until = min(deadline, loop.time() + _ANSWER_S)
         try:
-            while not answer.done() and loop.time() < until:
+            while not answer.done() and (fallback is not None or loop.time() < until):
                 self.carrier.send_to(address, self.seal(request))  # re-encrypt to pass replay protection
-                await asyncio.wait([answer], timeout=min(_RESEND_S, until - loop.time()))
+                await asyncio.wait([answer], timeout=_RESEND_S)
+                if fallback is not None and fallback.done():
+                    until = until if fallback.result() is None else loop.time() + _ANSWER_S
+                    fallback = None
             return answer.result() if answer.done() else None
         finally:
             del self._waiting[request.nonce]
@@ -246,7 +299,10 @@ class SeedJoiner(msgspec.Struct):
         elif mechanism == "NULL" and self.has_key:
             message = f"the node at {seed} runs without a key; start both nodes with the same key, or both without"
         else:
-            return Refused(f"no answer from {seed}; {self._timeout_hint(mechanism, address)}", final=False)
+            hint = self._timeout_hint(mechanism, address)
+            if self.network is not None and not _is_loopback(address):
+                hint += f" If so, allow outgoing TCP to port {port}"
+            return Refused(f"no answer from {seed}; {hint}", final=False)
         self._silent[address] = Refused(message, final=True)
         return self._silent[address]
 
@@ -273,7 +329,9 @@ class SeedJoiner(msgspec.Struct):
         return f"is a node with the same mesh key running there{bound}, and do both clocks agree?"
 
 
-def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinResponse | JoinRejection:
+def answer_join(
+    request: JoinRequest, swim: Swim, mesh_id: str | None, *, dials_back: bool = False
+) -> JoinResponse | JoinRejection:
     """Build the response to a join request. `mesh_id` is None while this node is still joining."""
     me = swim.me
     if swim.is_revoked(request.node_id):
@@ -287,7 +345,7 @@ def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinRe
     holder = None
     if member is not None and record is not None and member.state in ("alive", "suspect"):
         holder = IdentityHolder(record.name, record.address, record.started)
-    return JoinResponse(request.nonce, mesh_id, encode(Alive(me)), holder, time.time_ns() // 1_000_000)
+    return JoinResponse(request.nonce, mesh_id, encode(Alive(me)), holder, time.time_ns() // 1_000_000, dials_back)
 
 
 def read_answer(answer: JoinResponse, mesh_id: str | None) -> Record:
@@ -303,18 +361,18 @@ def read_answer(answer: JoinResponse, mesh_id: str | None) -> Record:
     return decoded.record
 
 
-def _reachable(answer: JoinResponse, attempts: Sequence[SocketAddress]) -> JoinResponse:
-    """Return the response if the member's advertised address is usable. Raises Refused otherwise."""
+def _reachable(contact: SeedContact, attempts: Sequence[SocketAddress]) -> SeedContact:
+    """Return the contact if the member's advertised address is usable or not needed. Raises Refused otherwise."""
     try:
-        decoded = decode_update(answer.alive)
+        decoded = decode_update(contact.response.alive)
         host = split_address(decoded.record.address)[0] if isinstance(decoded, Alive) else ""
         is_loopback = ipaddress.ip_address(host).is_loopback
     except (msgspec.MsgspecError, ConfigError, ValueError):
-        return answer  # a host name, or malformed data that `read_answer` rejects
-    if is_loopback and not any(_is_loopback(address) for address in attempts):
+        return contact  # a host name, or malformed data that `read_answer` rejects
+    if is_loopback and not contact.over_tcp and not any(_is_loopback(address) for address in attempts):
         message = f"the seed advertises the loopback address {host}; start it with --advertise HOST"
         raise Refused(message, final=True)
-    return answer
+    return contact
 
 
 def _is_loopback(address: SocketAddress) -> bool:

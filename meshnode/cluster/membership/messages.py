@@ -17,6 +17,7 @@ Datagrams are MessagePack arrays whose first item is the tag:
     WrongTarget                       response to a ping addressed to another node
     IdentityConflict                  two processes share an identity; the newer one stops
     JoinRequest -> JoinResponse | JoinRejection     small and stateless; PushPull transfers the full state
+    DialBackRequest -> DialBackReport               whether a node can be reached at an address
 
 Probe datagrams piggyback as many claims as fit in `updates` (SWIM §4.1).
 """
@@ -33,8 +34,10 @@ from meshnode.cluster.membership.release_info import user_tags
 from meshnode.errors import TooLarge
 from meshnode.mesh import Request, Role
 
-DATAGRAM_BYTES = 1400  # fits common path MTUs with IPv6, UDP and tunnel headers
-SEAL_BYTES = 64  # reserved for the envelope: mesh tag, nonce, authentication tag
+PACKET_BYTES = 1232  # the UDP payload that fits IPv6's minimum MTU of 1280, which VPNs use too
+DATAGRAM_BYTES = PACKET_BYTES - 26  # leaves room for a relay's header
+MAX_RECEIVED_BYTES = 1400  # what earlier releases send
+SEAL_BYTES = 56  # reserved for the envelope: mesh tag, nonce, authentication tag
 HEAD_BYTES = 160  # reserved for message fields; the rest is for claims
 METADATA_BYTES = 512  # tags and programs of one member, encoded
 RECORD_BYTES = 1100  # a whole record: it must fit one datagram
@@ -238,7 +241,8 @@ class IdentityHolder(msgspec.Struct, array_like=True, frozen=True):
 class JoinResponse(msgspec.Struct, array_like=True, frozen=True, tag=22):
     """An accepted join: the mesh id, the responder's record and any current `holder` of the joiner's identity.
 
-    `clock_ms` is the responder's Unix time, for detecting clock skew; 0 if not reported.
+    `clock_ms` is the responder's Unix time, for detecting clock skew; 0 if not reported. `dials_back`: it responds to
+    a DialBackRequest.
     """
 
     nonce: bytes
@@ -246,19 +250,49 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, tag=22):
     alive: bytes
     holder: IdentityHolder | None = None
     clock_ms: int = 0
+    dials_back: bool = False
 
 
 class JoinRejection(msgspec.Struct, array_like=True, frozen=True, tag=23):
-    """A rejected join. `retry` is set if the responder, `node_id`, is still joining itself."""
+    """A rejected join. `retry` is set if the responder, `node_id`, is still joining itself.
+
+    redirect: the "host:port" of a member to try instead.
+    """
 
     nonce: bytes
     node_id: NodeId
     reason: str
     retry: bool
+    redirect: str = ""
+
+
+class DialBackRequest(msgspec.Struct, array_like=True, frozen=True, tag=24):
+    """A request to dial the sender at a gossip address and at its channels' ports on the same host.
+
+    is_unreachable: the sender cannot reach the receiver's advertised address.
+    """
+
+    nonce: bytes
+    mesh_id: str
+    address: Address
+    ports: Annotated[tuple[int, ...], msgspec.Meta(max_length=4)]
+    is_unreachable: bool = False
+
+
+class DialBackReport(msgspec.Struct, array_like=True, frozen=True, tag=25):
+    """The ports that accept no connection.
+
+    moved: the sender has changed its advertised address. is_direct: this copy was sent to the address under test.
+    """
+
+    nonce: bytes
+    blocked: tuple[int, ...]
+    moved: bool = False
+    is_direct: bool = False
 
 
 Message: TypeAlias = Ping | Ack | PingRequest | Nack | Gossip | WrongTarget | IdentityConflict | QueryResponse
-JoinMessage: TypeAlias = JoinRequest | JoinResponse | JoinRejection
+JoinMessage: TypeAlias = JoinRequest | JoinResponse | JoinRejection | DialBackRequest | DialBackReport
 Datagram: TypeAlias = Message | JoinMessage
 
 
@@ -317,6 +351,15 @@ _decode_datagram: Callable[[bytes], Datagram] = msgspec.msgpack.Decoder(Datagram
 def encode(message: Message | JoinMessage | Update) -> bytes:
     """Encode a message or claim as MessagePack."""
     return _encode(message)
+
+
+def encode_datagrams(message: Message) -> list[bytes]:
+    """Encode a message as one datagram body, or as several if a large record does not fit beside the rest."""
+    body = _encode(message)
+    if len(body) <= DATAGRAM_BYTES - SEAL_BYTES or not isinstance(message, Ping | Ack | Gossip | WrongTarget):
+        return [body]
+    bare = msgspec.structs.replace(message, updates=[])
+    return [*(_encode(Gossip(message.source, [update])) for update in message.updates), _encode(bare)]
 
 
 def decode_update(raw: bytes) -> Update:

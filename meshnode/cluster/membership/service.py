@@ -37,6 +37,8 @@ from meshnode.cluster.membership.messages import (
     Ack,
     Alive,
     ChannelPing,
+    DialBackReport,
+    DialBackRequest,
     Exchange,
     IdentityHolder,
     JoinRejection,
@@ -50,7 +52,9 @@ from meshnode.cluster.membership.messages import (
     decode_datagram,
     decode_update,
     encode,
+    encode_datagrams,
 )
+from meshnode.cluster.membership.network import Network
 from meshnode.cluster.membership.peers_file import StoredPeer, load_peers, save_peers
 from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
@@ -59,12 +63,12 @@ from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.tcp_transport import TcpTransport
 from meshnode.cluster.membership.udp_transport import Dropped, Envelope, GossipTransport, PlainEnvelope, UdpTransport
 from meshnode.cluster.membership.user_events import Events
-from meshnode.core.addresses import join_address, split_address
+from meshnode.core.addresses import is_virtual
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.runtime.driver import Driver
 from meshnode.core.runtime.ticks import Ticks
 from meshnode.errors import InvalidInput, JoinError, MeshError, TooLarge, Unreachable
-from meshnode.mesh import Caller, Member, MemberChange, R, Request
+from meshnode.mesh import Caller, ChannelName, Member, MemberChange, R, Request
 
 log = structlog.get_logger("meshnode.membership")
 
@@ -85,9 +89,9 @@ class PeerRequester(Protocol):
 class Membership:
     """This node's membership of a mesh.
 
-    bound: a socket from `udp_transport.open_socket` (TCP where UDP is blocked), closed by `close`. record: this node's
-    record. mesh_id: the mesh it previously joined, if any. peers_file: where known peers are persisted. Raises TooLarge
-    if the record exceeds the size limits.
+    bound: a socket from `udp_transport.open_socket` (TCP where UDP is blocked), or a `Network` with relays; closed by
+    `close`. record: this node's record. mesh_id: the mesh it previously joined, if any. peers_file: where known peers
+    are persisted. Raises TooLarge if the record exceeds the size limits.
 
     Callbacks: introduce(member) when a peer becomes reachable or changes address; forget(member) when it dies or
     leaves; changed(change) on every change, including this node's first appearance; forgotten(node_id) when a member is
@@ -97,7 +101,7 @@ class Membership:
     def __init__(
         self,
         record: Record,
-        bound: socket.socket,
+        bound: socket.socket | Network,
         *,
         request: PeerRequester,
         introduce: Callable[[Member], None],
@@ -126,8 +130,13 @@ class Membership:
             self, self._perform, tick_s=settings.tick_s, failed=fail, rest=self._swim.rest
         )
         self._ticks: Ticks | None = None  # None until started
-        stream = bound.type == socket.SOCK_STREAM
-        self._transport: GossipTransport = (TcpTransport if stream else UdpTransport)(bound, self._on_datagram)
+        self._network: Network | None = None
+        if isinstance(bound, socket.socket):
+            stream = bound.type == socket.SOCK_STREAM
+            self._transport: GossipTransport = (TcpTransport if stream else UdpTransport)(bound, self._on_datagram)
+        else:
+            self._transport = self._network = bound
+            bound.receive = self._on_datagram
         self._peers_file = peers_file
         self._peers_due = -math.inf
         self._stored_peers: list[StoredPeer] = []
@@ -161,14 +170,13 @@ class Membership:
         if self.me.slots:
             self._update_release_info(slots=self.me.slots)
         stored = load_peers(self._peers_file, self.mesh_id) if self._peers_file and self.mesh_id else []
-        tried = list(
-            dict.fromkeys([*seeds, *(peer.address for peer in stored if peer.address != self._swim.me.address)])
-        )
+        known = [peer.address for peer in stored if peer.address != self.me.address and not is_virtual(peer.address)]
+        tried = list(dict.fromkeys([*seeds, *known]))
         entered = False
         if tried:
             record = self._swim.me
             joining = SeedJoiner(
-                self._transport, self._seal_join, self._enter, record.node_id, record.name, self.mesh_id
+                self._transport, self._seal_join, self._enter, record.node_id, record.name, self.mesh_id, self._network
             )
             joining.expect = expect if self.mesh_id is None else None
             joining.has_key = not isinstance(self._envelope, PlainEnvelope)
@@ -268,15 +276,16 @@ class Membership:
         with suppress(TooLarge):  # optional information, omitted if the record is full
             self._describe(tags=decoded.add_to(tags))
 
-    def move(self, host: str) -> None:
-        """Advertise a new host with the same ports. Raises TooLarge."""
+    def advertise(self, address: str, channels: Mapping[ChannelName, str], *, outbound_only: bool) -> None:
+        """Gossip new addresses for this node, if they differ. Raises TooLarge."""
         me = self._swim.me
+        if (address, channels) != (me.address, me.channels):
+            info = msgspec.structs.replace(parse_release_info(me.tags.get(TAG, "")), outbound_only=outbound_only)
+            self._describe(address=address, channels=dict(channels), tags=info.add_to(me.tags))
 
-        def moved(address: str) -> str:
-            return join_address(host, split_address(address)[1])
-
-        channels = {name: f"tcp://{moved(endpoint.removeprefix('tcp://'))}" for name, endpoint in me.channels.items()}
-        self._describe(address=moved(me.address), channels=channels)
+    def reconnect(self, node_id: str = "") -> None:
+        """Retry dead members without backoff, and this member immediately, after a change of network."""
+        self._run(self._current_core().reconnect(node_id))
 
     def announce_to(self, node_id: str) -> None:
         """Send our record to a member before connecting to it."""
@@ -392,7 +401,8 @@ class Membership:
 
     def _send(self, address: str, message: Message, peer: str) -> None:
         if self.mesh_id is not None:
-            self._transport.send(address, self._envelope.seal(encode(message), self.mesh_id, peer, address))
+            for body in encode_datagrams(message):
+                self._transport.send(address, self._envelope.seal(body, self.mesh_id, peer, address))
 
     def _publish(self, change: MemberChange) -> None:
         member = change.member
@@ -465,6 +475,9 @@ class Membership:
             case JoinResponse() | JoinRejection():
                 if self._joining is not None:
                     self._joining.on_response(message)
+            case DialBackRequest() | DialBackReport():
+                if self._network is not None:
+                    self._network.on_dial_back(message, source)
             case _:
                 if without_mesh:
                     self._transport.counters["dropped_malformed"] += 1
@@ -481,10 +494,17 @@ class Membership:
     def _seal_join(self, message: JoinRequest | JoinResponse | JoinRejection, address: str = "") -> bytes:
         return self._envelope.seal(encode(message), None, address=address)
 
+    def respond_to_join(self, request: JoinRequest) -> JoinResponse | JoinRejection:
+        """Accept or reject a join request, however it arrived."""
+        if self._network is not None and (redirect := self._network.redirect(request)) is not None:
+            return redirect
+        mesh_id = self.mesh_id if self._joined else None
+        return answer_join(request, self._swim, mesh_id, dials_back=self._network is not None)
+
     def _answer_join(self, request: JoinRequest, source: str, length: int) -> None:
         if self._joining is not None and self._joining.is_own(request):
             return
-        answer = answer_join(request, self._swim, self.mesh_id if self._joined else None)
+        answer = self.respond_to_join(request)
         datagram = self._seal_join(answer, source)
         if isinstance(answer, JoinResponse) and len(datagram) > length:
             datagram = self._seal_join(msgspec.structs.replace(answer, holder=None), source)

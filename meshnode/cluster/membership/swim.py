@@ -30,7 +30,7 @@ about itself with a higher incarnation and responds to a stale one with its curr
 for a day and pinged periodically, so partitions heal without a seed (`failure_detector`). If two processes share an
 identity, the newer one stops.
 
-Traffic. Probes and gossip are datagrams of at most 1400 bytes, filled with pending updates (`broadcast_queue`). Every
+Traffic. Probes and gossip are datagrams of at most 1232 bytes, filled with pending updates (`broadcast_queue`). Every
 30 seconds, or sooner while changes keep arriving, a node compares table digests with a random member over the
 coordination channel and exchanges the differing buckets, which repairs any loss. This exchange also completes a join
 and merges revocation lists.
@@ -92,7 +92,7 @@ from meshnode.cluster.membership.timers import Timers
 from meshnode.core.backoff import backoff_delay
 from meshnode.mesh import Member
 
-_GOSSIP_ROOM = DATAGRAM_BYTES - SEAL_BYTES - 80  # a Gossip's own fields are short
+_GOSSIP_ROOM = DATAGRAM_BYTES - SEAL_BYTES - 47  # a Gossip's own fields are short
 _PING_BYTES = 90  # size of a ping without updates
 _REAP_TICKS = 600
 #: One change per this many members is normal churn that gossip will deliver. It does not speed up state exchanges, each
@@ -306,6 +306,13 @@ class Swim:
             hello = Gossip(self.me.node_id, [self._view.me.alive])
             self._out.append(Send(known.record.address, hello, node_id))
         return self._drain_effects()
+
+    def reconnect(self, node_id: str) -> list[Effect]:
+        """Retry dead members without backoff. If `node_id` is known, resynchronize with it now, whatever its state."""
+        known = self._view.table.get(node_id)
+        introduction = self.announce_to(node_id)
+        self._prober.reconnect(None if known is self._view.me else known)
+        return [*introduction, *self._drain_effects()]
 
     def describe(self, **changes: object) -> list[Effect]:
         """Update, re-sign and gossip our record."""

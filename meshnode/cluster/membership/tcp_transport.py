@@ -11,7 +11,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable
 
-from meshnode.cluster.membership.messages import DATAGRAM_BYTES
+from meshnode.cluster.membership.messages import MAX_RECEIVED_BYTES, PACKET_BYTES
 from meshnode.cluster.membership.udp_transport import SocketAddress, address_of, reachable_addresses
 from meshnode.core.addresses import split_address
 
@@ -40,20 +40,31 @@ class TcpTransport:
 
     async def close(self) -> None:
         """Close all connections and the port."""
-        if self._server is None:
-            self._socket.close()
-            return
-        self._server.close()
+        (self._server or self._socket).close()
         for task in self._tasks:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
-        await self._server.wait_closed()
+        if self._server is not None:
+            await self._server.wait_closed()
+
+    def adopt(self, connection: socket.socket) -> None:
+        """Take over an accepted connection. This replaces `open` where the port is shared."""
+        self._start(self._adopted(connection))
+
+    async def _adopted(self, connection: socket.socket) -> None:
+        try:
+            connection.getpeername()
+            streams = await asyncio.open_connection(sock=connection)
+        except OSError:
+            connection.close()
+            return
+        await self._accepted(*streams)
 
     def send(self, address: str, datagram: bytes) -> None:
         """Send to "host:port", connecting first if necessary."""
-        if len(datagram) > DATAGRAM_BYTES:
-            raise AssertionError(f"datagram of {len(datagram)} bytes exceeds the limit of {DATAGRAM_BYTES}")
+        if len(datagram) > PACKET_BYTES:
+            raise AssertionError(f"datagram of {len(datagram)} bytes exceeds the limit of {PACKET_BYTES}")
         writer = self._writers.get(address)
         if writer is not None:
             self._write(writer, datagram)
@@ -117,7 +128,7 @@ class TcpTransport:
             while True:
                 async with asyncio.timeout(_IDLE_S):
                     length = int.from_bytes(await reader.readexactly(2), "big")
-                    if length > DATAGRAM_BYTES:
+                    if length > MAX_RECEIVED_BYTES:
                         self.counters["dropped_malformed"] += 1
                         return
                     datagram = await reader.readexactly(length)

@@ -19,7 +19,7 @@ from functools import lru_cache
 from typing import Any, Literal, Protocol, TypeAlias
 
 from channels.errors import AddressInUse
-from meshnode.cluster.membership.messages import DATAGRAM_BYTES
+from meshnode.cluster.membership.messages import PACKET_BYTES
 from meshnode.core.addresses import is_local_address, join_address, split_address
 from meshnode.errors import ConfigError
 
@@ -97,9 +97,10 @@ def open_socket(host: str, port: int, *, transport: Transport = "udp") -> socket
     try:
         if kind == socket.SOCK_STREAM:
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        else:
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         if family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         bound.setblocking(False)
         bound.bind(address)
     except OSError as error:
@@ -169,8 +170,8 @@ class UdpTransport(asyncio.DatagramProtocol):
 
     def send(self, address: str, datagram: bytes) -> None:
         """Send to "host:port" without a delivery guarantee. Host names are resolved in the background."""
-        if len(datagram) > DATAGRAM_BYTES:
-            raise AssertionError(f"datagram of {len(datagram)} bytes exceeds the limit of {DATAGRAM_BYTES}")
+        if len(datagram) > PACKET_BYTES:
+            raise AssertionError(f"datagram of {len(datagram)} bytes exceeds the limit of {PACKET_BYTES}")
         known = self._addresses.get(address)
         now = asyncio.get_running_loop().time()
         if known is not None and now < known[1]:

@@ -8,12 +8,12 @@ no key file, any other address      rejected
 
 from __future__ import annotations
 
-import ipaddress
 from typing import TYPE_CHECKING
 
 import structlog
 
 from meshnode.cluster.security.keyed_mesh import MeshSecurity
+from meshnode.core.addresses import is_loopback
 from meshnode.core.node_identity import Identity
 from meshnode.errors import ConfigError
 
@@ -57,11 +57,3 @@ def warn_if_open(config: Config, secured: MeshSecurity | None) -> None:
             else "--insecure: the mesh key is not used, so anyone who can reach this node can join",
             bind=config.bind,
         )
-
-
-def is_loopback(bind: str) -> bool:
-    """Return whether the bind address is reachable only from this machine."""
-    try:
-        return ipaddress.ip_address(bind.strip("[]").partition("%")[0]).is_loopback
-    except ValueError:
-        return bind == "localhost"

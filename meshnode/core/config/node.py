@@ -40,7 +40,7 @@ _file: ContextVar[Mapping[str, SourcedValue]] = ContextVar("_file", default=Mapp
 _name_of: ContextVar[Callable[[str], str]] = ContextVar("_name_of", default=lambda _: "argument")
 #: The file and environment values for the Config under construction.
 _base_values: ContextVar[Mapping[str, SourcedValue]] = ContextVar("_below", default=MappingProxyType({}))
-_SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links")
+_SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links", "outbound_only")
 
 
 class Config(BaseSettings):
@@ -73,6 +73,7 @@ class Config(BaseSettings):
     key_file: the mesh key (`meshnode keygen`). None: only a loopback address may be bound.
     certificate_file: this node's certificate, if the mesh requires one. None: identity.cert in data_dir.
     insecure: 1 disables encryption, even with a key. 2 also allows that on a non-loopback address.
+    outbound_only: reach the mesh through one TCP port of a member, even if peers could dial this node.
     direct_links: send small calls and replicated writes over direct TCP links, to peers that also enable them.
     gossip_profile, gossip_transport: gossip timing, and "tcp" where UDP is blocked; must match on all nodes.
     http_bind: the HTTP listen address. http_read: "token" requires a credential for reads, as changes always do.
@@ -124,6 +125,7 @@ class Config(BaseSettings):
     gossip_profile: Literal["lan", "wan", "local"] = "lan"
     gossip_transport: Literal["udp", "tcp"] = "udp"
     direct_links: bool = False
+    outbound_only: bool = False
     http: bool = True
     http_bind: str = Field("127.0.0.1", min_length=1)
     http_read: Literal["open", "token"] = "open"

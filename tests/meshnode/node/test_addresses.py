@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshnode.core.config.node import Config
-from meshnode.node.addresses import http_address, may_move, new_host_of
+from meshnode.node.addresses import host_of, local_address, may_move
 
 
 @pytest.mark.parametrize(
@@ -17,19 +17,15 @@ from meshnode.node.addresses import http_address, may_move, new_host_of
         ("::", "[::1]:7705"),
     ],
 )
-def test_wildcard_http_bind_is_reached_over_loopback(bind: str, found_at: str) -> None:
-    assert http_address(Config(http_bind=bind), 7705) == found_at
+def test_wildcard_bind_is_reached_over_loopback(bind: str, found_at: str) -> None:
+    assert local_address(bind, 7705) == found_at
 
 
-def test_a_machine_that_lost_its_address_is_found_at_another_one() -> None:
-    config = Config(bind="0.0.0.0", seeds=["name-that-is-not-asked-for:7700"])
-    lost = "192.0.2.1"  # TEST-NET-1: no machine has it
-    assert new_host_of(config, lost, ["198.51.100.1:7700"]) != lost
-    assert new_host_of(config, "127.0.0.1", ["198.51.100.1:7700"]) is None  # still ours
+def test_a_seed_on_this_machine_does_not_affect_the_advertised_host() -> None:
+    assert host_of(Config(bind="0.0.0.0", seeds=["127.0.1.1:7700"])) == host_of(Config(bind="0.0.0.0"))
 
 
 @pytest.mark.parametrize("settings", [{"bind": "127.0.0.1"}, {"bind": "0.0.0.0", "advertise": "host-a"}])
 def test_explicit_address_never_changes(settings: dict[str, str]) -> None:
     config = Config(**settings)
     assert not may_move(config)
-    assert new_host_of(config, "192.0.2.1", ["198.51.100.1:7700"]) is None

@@ -102,11 +102,10 @@ async def test_coordination_channel_gets_its_own_link(nodes: Nodes) -> None:
     assert direct_links(server, client) == [0, 0]
 
 
-@pytest.mark.parametrize("why", ["no listener", "closed port", "disabled"])
+@pytest.mark.parametrize("why", ["closed port", "disabled"])
 async def test_calls_stay_on_zeromq_if_no_link_opens(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
-    transport = "tcp" if why == "no listener" else "udp"
-    server = await nodes.start("server", app=echoing(), direct_links=why != "disabled", gossip_transport=transport)
-    client = await nodes.start("client", role="client", direct_links=True, gossip_transport=transport)
+    server = await nodes.start("server", app=echoing(), direct_links=why != "disabled")
+    client = await nodes.start("client", role="client", direct_links=True)
     attempts, open_link = [], LinkNegotiator._open
 
     async def recorded(negotiator: LinkNegotiator, name: Any, peer: Any) -> None:
@@ -126,6 +125,14 @@ async def test_calls_stay_on_zeromq_if_no_link_opens(nodes: Nodes, monkeypatch: 
     await call(client, 50)
     assert attempts.count("inference") == 1
     assert direct_links(server, client) == [0, 0]
+
+
+async def test_direct_links_share_their_port_with_tcp_gossip(nodes: Nodes) -> None:
+    both = [await nodes.start(name, app=echoing(), direct_links=True, gossip_transport="tcp") for name in "ab"]
+    while direct_links(*both) != [1, 1]:
+        for node, peer in zip(both, "ba", strict=True):
+            for number in range(10):
+                assert await node.call(peer, "echo", number) == number
 
 
 async def test_direct_links_are_off_by_default(nodes: Nodes) -> None:

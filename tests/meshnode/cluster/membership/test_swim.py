@@ -201,7 +201,7 @@ def test_an_unproven_source_gets_no_large_answer() -> None:
     ping = Ping(1, ME.node_id, A.node_id, (0, 0, 0))
     (proven,) = sent(swim.step(ping, A.address), Ack)
     (forged,) = sent(swim.step(ping, "victim:53"), Ack)
-    assert len(encode(proven.message)) > 1000
+    assert len(encode(proven.message)) > DATAGRAM_BYTES * 2 // 3
     assert len(encode(forged.message)) <= 3 * len(encode(ping))
 
 

@@ -49,7 +49,7 @@ def dropped(node: Node) -> int:
 
 def record_datagrams(node: Node) -> list[bytes]:
     """Record the raw datagrams that a node receives from now on."""
-    carrier: Any = membership(node)._transport
+    carrier: Any = membership(node)._transport._carrier
     recorded: list[bytes] = []
     receive = carrier._receive
 

@@ -1,0 +1,232 @@
+"""The relay: holds the sessions of outbound-only members, forwards their gossip and splices their tunnels.
+
+Between reachable members, a forwarded datagram travels over the ordinary gossip transport, behind a header:
+
+    "mr" | route of the source (20 bytes) | handle of the destination (4 bytes) | datagram
+
+Its receiver delivers it locally or to one of its own sessions, so forwarding cannot loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from channels.transport import ChannelName
+from channels.tunnel import splice
+from meshnode.cluster.membership.messages import DATAGRAM_BYTES, JoinRejection, JoinRequest, JoinResponse
+from meshnode.cluster.membership.service import Membership
+from meshnode.cluster.membership.udp_transport import Envelope, GossipTransport, address_of
+from meshnode.cluster.relay import protocol
+from meshnode.cluster.relay.protocol import Accept, Attach, Open, Opened, RelayResponse
+from meshnode.cluster.relay.routes import DIRECT, HANDLE_BYTES, ROUTE_BYTES, Route, RouteTable, decode_route, handle_for
+from meshnode.cluster.relay.session import TOKEN_BYTES, Session
+
+FORWARDED = b"mr"
+HEADER_BYTES = len(FORWARDED) + ROUTE_BYTES + HANDLE_BYTES
+MAX_SESSIONS, MAX_TUNNELS = 1024, 4096
+#: Limit on connections whose request has not been authenticated yet.
+MAX_UNAUTHENTICATED = 256
+#: How long an outbound-only member may take to supply a connection.
+DIAL_BACK_TIMEOUT_S = 5.0
+
+
+class _Attached(NamedTuple):
+    session: Session
+    node_id: str
+    secret: bytes
+
+
+class Relay:
+    """The relay of one node. Every reachable member also uses its own to reach outbound-only members.
+
+    receive(datagram, source): delivers to this node's membership. local_channels: the "host:port" at which this
+    machine reaches each of the node's channels. `is_available` is False while the node is becoming outbound-only.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        envelope: Envelope,
+        routes: RouteTable,
+        carrier: GossipTransport,
+        receive: Callable[[bytes, str], None],
+        local_channels: Mapping[ChannelName, str],
+    ) -> None:
+        self._membership = membership
+        self._node_id = membership.me.node_id
+        self._envelope = envelope
+        self._routes = routes
+        self._carrier = carrier
+        self._receive = receive
+        self._local_channels = local_channels
+        self._sessions: dict[bytes, _Attached] = {}  # by handle
+        self._dialled: dict[bytes, asyncio.Future[socket.socket]] = {}  # by token
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._unauthenticated = 0
+        self.tunnels = 0
+        self.is_available = True
+
+    def attached(self) -> list[str]:
+        """Return the node ids of the members that have a session here."""
+        return [one.node_id for one in self._sessions.values()]
+
+    async def close(self) -> None:
+        """Close all sessions and tunnels."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # Gossip.
+
+    def forward(self, source: Route, target: Route, datagram: bytes) -> None:
+        """Pass a datagram on towards its target, or drop and count it."""
+        if len(datagram) > DATAGRAM_BYTES:
+            is_sent = False
+        elif target.member != self._node_id:
+            address = self._routes.dialable_address(target.member)
+            is_sent = address is not None
+            if address is not None:
+                self._carrier.send(address, FORWARDED + source.encode() + target.handle + datagram)
+        elif target.handle == DIRECT:
+            is_sent = True
+            self._receive(datagram, self._routes.address_of(source))
+        else:
+            attached = self._sessions.get(target.handle)
+            is_sent = attached is not None and attached.session.send_datagram(source, datagram)
+        self._carrier.counters["relayed" if is_sent else "relay_dropped"] += 1
+
+    def on_forwarded(self, datagram: bytes) -> None:
+        """Handle a datagram that starts with FORWARDED."""
+        if len(datagram) <= HEADER_BYTES:
+            self._carrier.counters["dropped_malformed"] += 1
+            return
+        target = Route(self._node_id, datagram[HEADER_BYTES - HANDLE_BYTES : HEADER_BYTES])
+        self.forward(decode_route(datagram[len(FORWARDED) :]), target, datagram[HEADER_BYTES:])
+
+    # Tunnels.
+
+    async def connect(self, target: Route, channel: ChannelName) -> socket.socket:
+        """Return a connection that leads to a channel of the member at `target`. Raises OSError."""
+        if target.member == self._node_id:
+            if target.handle == DIRECT:
+                return await protocol.connect(self._local_channels[channel])
+            return await self._dial_back(target.handle, channel)
+        record = self._membership.record(target.member)
+        if record is None or self._routes.dialable_address(target.member) is None:
+            raise ConnectionError(f"{self._membership.me.name} has no route to it")
+        if target.handle != DIRECT:
+            request = Open(self._membership.mesh_id or "", target.encode(), channel)
+            return await protocol.open_tunnel(
+                record.address, request, self._envelope, timeout_s=DIAL_BACK_TIMEOUT_S + 1
+            )
+        address = record.channels.get(channel, "").removeprefix("tcp://")
+        try:
+            return await protocol.connect(address)
+        except OSError as error:
+            reason = protocol.describe_failure(error)
+            raise ConnectionError(f"relay {self._membership.me.name} cannot reach TCP {address}: {reason}") from None
+
+    async def _dial_back(self, handle: bytes, channel: ChannelName) -> socket.socket:
+        attached, token = self._sessions.get(handle), secrets.token_bytes(TOKEN_BYTES)
+        if attached is None or not attached.session.request_dial(token, channel):
+            raise ConnectionError(f"it is not connected to its relay, {self._membership.me.name}")
+        dialled: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
+        self._dialled[token] = dialled
+        try:
+            await asyncio.wait([dialled], timeout=DIAL_BACK_TIMEOUT_S)
+        except asyncio.CancelledError:
+            if dialled.done():
+                dialled.result().close()
+            raise
+        finally:
+            del self._dialled[token]
+        if not dialled.done():
+            raise ConnectionError(f"it does not respond to its relay, {self._membership.me.name}")
+        return dialled.result()
+
+    # Requests.
+
+    def accept(self, connection: socket.socket) -> None:
+        """Take over a connection that starts with `protocol.PREFIX`."""
+        if self._unauthenticated >= MAX_UNAUTHENTICATED:
+            connection.close()
+            return
+        self._unauthenticated += 1
+        task = asyncio.create_task(self._serve(connection))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: connection.close())
+
+    async def _serve(self, connection: socket.socket) -> None:
+        try:
+            source = f"tcp://{address_of(connection.getpeername())}"
+            request = await protocol.receive_request(connection, self._envelope, source)
+        except OSError:
+            self._carrier.counters["relay_rejected"] += 1
+            return
+        finally:
+            self._unauthenticated -= 1
+        with suppress(OSError):
+            match request:
+                case JoinRequest():
+                    await protocol.respond(connection, self._respond_to_join(request), self._envelope, source)
+                case Attach():
+                    await self._attach(connection, request, source)
+                case Open():
+                    await self._open(connection, request, source)
+                case Accept():
+                    await self._accept_dial(connection, request, source)
+
+    def _respond_to_join(self, request: JoinRequest) -> JoinResponse | JoinRejection:
+        response = self._membership.respond_to_join(request)
+        if isinstance(response, JoinResponse) and not self.is_available:
+            return JoinRejection(request.nonce, self._node_id, "it is looking for a relay itself", retry=True)
+        return response
+
+    async def _attach(self, connection: socket.socket, request: Attach, source: str) -> None:
+        handle, response = handle_for(request.secret), self._respond_to_join(request.join)
+        before = self._sessions.get(handle)
+        if before.secret != request.secret if before else len(self._sessions) >= MAX_SESSIONS:
+            response = JoinRejection(request.join.nonce, self._node_id, "the relay is full", retry=True)
+        await protocol.respond(connection, response, self._envelope, source)
+        if isinstance(response, JoinRejection):
+            return
+        if before is not None:
+            before.session.close()
+        session = Session(connection, request.key, partial(self.forward, Route(self._node_id, handle)))
+        attached = self._sessions[handle] = _Attached(session, request.join.node_id, request.secret)
+        try:
+            await session.run()
+        finally:
+            if self._sessions.get(handle) is attached:
+                del self._sessions[handle]
+
+    async def _open(self, connection: socket.socket, request: Open, source: str) -> None:
+        self.tunnels += 1
+        try:
+            try:
+                if request.mesh_id != self._membership.mesh_id:
+                    raise ConnectionError("the relay belongs to another mesh")
+                if self.tunnels > MAX_TUNNELS:
+                    raise ConnectionError(f"relay {self._membership.me.name} already carries {MAX_TUNNELS} connections")
+                onward = await self.connect(decode_route(request.route), request.channel)
+            except OSError as error:
+                await protocol.respond(connection, Opened(protocol.describe_failure(error)), self._envelope, source)
+                return
+            with onward:
+                await protocol.respond(connection, Opened(), self._envelope, source)
+                await splice(connection, onward)
+        finally:
+            self.tunnels -= 1
+
+    async def _accept_dial(self, connection: socket.socket, request: Accept, source: str) -> None:
+        response: RelayResponse = Opened("" if request.token in self._dialled else "the request has expired")
+        await protocol.respond(connection, response, self._envelope, source)
+        if (dialled := self._dialled.get(request.token)) is not None and not dialled.done():
+            dialled.set_result(connection.dup())  # the original closes with this task

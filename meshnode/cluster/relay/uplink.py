@@ -1,0 +1,217 @@
+"""An outbound-only node's connection to the mesh: finds a relay, keeps a session open, and fails over to another."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+import structlog
+
+from channels.transport import ChannelName
+from channels.tunnel import splice
+from meshnode.cluster.membership.join import Refused, read_answer
+from meshnode.cluster.membership.messages import JoinRejection, JoinRequest, JoinResponse
+from meshnode.cluster.membership.service import Membership
+from meshnode.cluster.membership.udp_transport import Envelope
+from meshnode.cluster.relay import protocol
+from meshnode.cluster.relay.protocol import Accept, Attach, Open
+from meshnode.cluster.relay.routes import Route, handle_for
+from meshnode.cluster.relay.server import DIAL_BACK_TIMEOUT_S
+from meshnode.cluster.relay.session import Session
+from meshnode.core.backoff import backoff_delay
+
+log = structlog.get_logger("meshnode.relay")
+
+BACKOFF_S, BACKOFF_MAX_S = 0.1, 4.0
+#: Relays that are tried per round, and the head start that each has over the next.
+MAX_CANDIDATES, STAGGER_S = 8, 0.1
+
+
+class Uplink:
+    """Inactive until `attach` or `start`, and active until `stop`, whether or not it has a session.
+
+    receive(source, datagram): delivers a datagram. attached(route): called whenever a session has opened, with this
+    node's route. `endpoint` is the "host:port" at which this node last reached a relay, which may be a forwarded port.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        envelope: Envelope,
+        seeds: Sequence[str],
+        local_channels: Mapping[ChannelName, str],
+        *,
+        receive: Callable[[Route, bytes], None],
+        attached: Callable[[Route], None],
+    ) -> None:
+        self._membership = membership
+        self._envelope = envelope
+        self._seeds = seeds
+        self._local_channels = local_channels
+        self._receive = receive
+        self._attached = attached
+        self._secret = secrets.token_bytes(32)
+        self._session: Session | None = None
+        self._maintaining: asyncio.Task[None] | None = None
+        self._tunnels: set[asyncio.Task[None]] = set()
+        self.handle = handle_for(self._secret)
+        self.endpoint = ""
+        self.relay = ""  # the relay's node id, while there is a session
+        self.problem = ""  # why there is no session
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node's traffic goes through a relay."""
+        return self._maintaining is not None
+
+    async def attach(self, endpoint: str) -> None:
+        """Open a session with the relay at "host:port", and keep one open from then on. Raises OSError."""
+        await self.stop()
+        self._maintaining = asyncio.create_task(self._maintain(await self._open_session(endpoint)))
+        self._attached(Route(self.relay, self.handle))
+
+    def start(self) -> None:
+        """Look for a relay in the background, unless already active."""
+        self._maintaining = self._maintaining or asyncio.create_task(self._maintain(None))
+
+    async def stop(self) -> None:
+        """Close the session and stop reconnecting. Open tunnels stay."""
+        maintaining, self._maintaining = self._maintaining, None
+        if maintaining is not None:
+            maintaining.cancel()
+            await asyncio.wait([maintaining])
+        self._drop_session()
+
+    async def close(self) -> None:
+        """Close the session and all tunnels that the relay asked for."""
+        await self.stop()
+        for task in self._tunnels:
+            task.cancel()
+        await asyncio.gather(*self._tunnels, return_exceptions=True)
+
+    def send(self, target: Route, datagram: bytes) -> bool:
+        """Send a datagram through the relay. Returns False if it was dropped."""
+        return self._session is not None and self._session.send_datagram(target, datagram)
+
+    async def connect(self, target: Route, channel: ChannelName) -> socket.socket:
+        """Return a connection that leads to a channel of the member at `target`. Raises OSError."""
+        if self._session is None:
+            raise ConnectionError("this node is outbound-only and has no relay at the moment")
+        request = Open(self._membership.mesh_id or "", target.encode(), channel)
+        return await protocol.open_tunnel(self.endpoint, request, self._envelope, timeout_s=DIAL_BACK_TIMEOUT_S + 3)
+
+    async def find_relay(self) -> str:
+        """Return the endpoint of the first member that would accept a session. Raises OSError."""
+        candidates = self._candidates()
+        reasons: dict[str, str] = {}
+
+        async def probe(endpoint: str, delay_s: float) -> str | None:
+            await asyncio.sleep(delay_s)
+            try:
+                connection, response = await protocol.call(endpoint, self._join_request(), self._envelope)
+                connection.close()
+                self._relay_id(response)
+            except OSError as error:
+                reasons[endpoint] = protocol.describe_failure(error)
+                return None
+            return endpoint
+
+        probes = [asyncio.create_task(probe(one, index * STAGGER_S)) for index, one in enumerate(candidates)]
+        try:
+            for finished in asyncio.as_completed(probes):
+                if (found := await finished) is not None:
+                    return found
+        finally:
+            for task in probes:
+                task.cancel()
+            await asyncio.gather(*probes, return_exceptions=True)
+        raise ConnectionError("; ".join(f"TCP {one}: {reasons[one]}" for one in candidates) or "no member is known")
+
+    def _candidates(self) -> list[str]:
+        """The last relay, the seeds, then reachable members: live ones first, and laptops last among those."""
+        me = self._membership.me.node_id
+        members = [
+            member
+            for member in self._membership.members()
+            if member.role == "node" and not member.outbound_only and member.node_id != me
+        ]
+        random.shuffle(members)
+        members.sort(key=lambda member: (member.state != "alive", member.battery or member.batch_job))
+        preferred = [*filter(None, [self.endpoint]), *self._seeds]
+        return list(dict.fromkeys([*preferred, *(member.address for member in members[:MAX_CANDIDATES])]))
+
+    def _join_request(self) -> JoinRequest:
+        me = self._membership.me
+        return JoinRequest(secrets.token_bytes(16), me.node_id, me.name, self._membership.mesh_id or "")
+
+    def _relay_id(self, response: protocol.RelayResponse) -> str:
+        """Return the node id of a member that has accepted a request. Raises OSError."""
+        if not isinstance(response, JoinResponse):
+            raise ConnectionError(response.reason if isinstance(response, JoinRejection) else "unexpected response")
+        try:
+            node_id = read_answer(response, self._membership.mesh_id).node_id
+        except Refused as error:
+            raise ConnectionError(str(error)) from None
+        if node_id == self._membership.me.node_id:
+            raise ConnectionError("this node's own address")
+        return node_id
+
+    async def _open_session(self, endpoint: str) -> Session:
+        request = Attach(self._join_request(), self._secret, secrets.token_bytes(32))
+        connection, response = await protocol.call(endpoint, request, self._envelope)
+        try:
+            self.relay = self._relay_id(response)
+        except OSError:
+            connection.close()
+            raise
+        assert isinstance(response, JoinResponse)
+        self.endpoint, self.problem = endpoint, ""
+        self._session = Session(connection, request.key, self._receive, self._on_dial)
+        if self._membership.mesh_id is not None:
+            self._membership.submit_claim(response.alive)  # it may have restarted or moved
+        return self._session
+
+    def _drop_session(self) -> None:
+        if self._session is not None:
+            self._session.close()
+        self._session, self.relay = None, ""
+
+    async def _maintain(self, session: Session | None) -> None:
+        loop, backoff_s = asyncio.get_running_loop(), 0.0
+        while True:
+            if session is not None:
+                opened_at = loop.time()
+                await session.run()
+                self._drop_session()
+                self.problem = f"the connection to TCP {self.endpoint} was lost"
+                log.warning("lost the relay; reconnecting", relay=self.endpoint)
+                if loop.time() - opened_at > BACKOFF_MAX_S:
+                    backoff_s = 0.0
+            await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))
+            backoff_s = backoff_delay(backoff_s, BACKOFF_MAX_S, minimum=BACKOFF_S)
+            try:
+                session = await self._open_session(await self.find_relay())
+            except OSError as error:
+                session, self.problem = None, protocol.describe_failure(error)
+            else:
+                log.info("connected to a relay", relay=self.endpoint)
+                self._attached(Route(self.relay, self.handle))
+
+    def _on_dial(self, token: bytes, channel: ChannelName) -> None:
+        task = asyncio.create_task(self._supply_connection(token, channel))
+        self._tunnels.add(task)
+        task.add_done_callback(self._tunnels.discard)
+
+    async def _supply_connection(self, token: bytes, channel: ChannelName) -> None:
+        with (
+            suppress(OSError),  # the relay reports the failure to the caller
+            await protocol.open_tunnel(
+                self.endpoint, Accept(token), self._envelope, timeout_s=DIAL_BACK_TIMEOUT_S
+            ) as far,
+            await protocol.connect(self._local_channels[channel]) as near,
+        ):
+            await splice(near, far)
