@@ -29,6 +29,8 @@ ALL: dict[str, tuple[list[str], str]] = {
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
     "demos": (["--quick"], "quality and cost of consensus demo selection"),
     "models": (["--seconds", "1"], "model gateway vs. nginx, smg and vllm-router"),
+    "models.routing": (["--seeds", "1"], "cache-aware routing vs. smg and vllm-router"),
+    "models.llama_cache": ([], "cached tokens on two llama.cpp servers vs. round robin"),
     "api_keys": ([], "API key check with 10,000 keys"),
     "spans": ([], "tracing overhead"),
 }
@@ -60,7 +62,7 @@ def main() -> int:
             [sys.executable, "-m", f"benchmarks.{name}", *(quick if options.quick else [])]
         ).returncode
         failed = failed or code != 0
-        lines.append(f"  {name:<12} {time.monotonic() - begin:>5.0f} s   {'done' if code == 0 else f'failed ({code})'}")
+        lines.append(f"  {name:<18} {time.monotonic() - begin:>5.0f} s   {'done' if code == 0 else f'failed ({code})'}")
     print(f"\nload now {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; results from a busy machine are unreliable")
     print("\n".join(lines))
     return int(failed)

@@ -22,6 +22,11 @@ GRACE_S = 5.0  # a request fails if it is this late
 def chat_request(contents: Iterable[str], **fields: Any) -> bytes:
     """Return an HTTP request for a conversation of alternating turns."""
     messages = [{"role": "assistant" if at % 2 else "user", "content": text} for at, text in enumerate(contents)]
+    return messages_request(messages, **fields)
+
+
+def messages_request(messages: list[dict[str, str]], **fields: Any) -> bytes:
+    """Return an HTTP request for a chat completion."""
     body = json.dumps({"model": MODEL, "messages": messages, "max_tokens": 50, **fields})
     head = f"POST {PATH} HTTP/1.1\r\nhost: 127.0.0.1\r\nauthorization: Bearer {KEY}\r\ncontent-type: application/json"
     return f"{head}\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
@@ -41,7 +46,7 @@ class Results:
         return 1000 * ordered[int(quantile * len(ordered))]
 
 
-class _Client(asyncio.Protocol):
+class Client(asyncio.Protocol):
     """A connection with one request at a time."""
 
     def __init__(self, results: Results) -> None:
@@ -81,9 +86,9 @@ class _Client(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def _connect(address: str, results: Results) -> AsyncIterator[_Client]:
+async def connect(address: str, results: Results) -> AsyncIterator[Client]:
     host, _, port = address.partition(":")
-    transport, client = await asyncio.get_running_loop().create_connection(lambda: _Client(results), host, int(port))
+    transport, client = await asyncio.get_running_loop().create_connection(lambda: Client(results), host, int(port))
     try:
         yield client
     finally:
@@ -100,7 +105,7 @@ async def send_requests(address: str, request: bytes, in_flight: int, seconds: f
     results, deadline = Results(), perf_counter() + seconds
 
     async def repeat() -> None:
-        async with _connect(address, results) as client:
+        async with connect(address, results) as client:
             while (started := perf_counter()) < deadline:
                 await client.send(request, 1, started)
 
@@ -116,7 +121,7 @@ async def read_streams(address: str, count: int, seconds: float) -> Results:
         request = chat_request([f"Write story {number}."], stream=True, max_tokens=tokens)
         await asyncio.sleep(seconds / 2 * number / count)
         started = perf_counter()
-        async with _connect(address, results) as client:
+        async with connect(address, results) as client:
             await client.send(request, tokens, started)
 
     results.failed = await _count_failures(map(read, range(count)), 1.5 * seconds + GRACE_S)

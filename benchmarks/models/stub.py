@@ -40,7 +40,7 @@ def _delta(delta: dict[str, str], reason: str | None = None) -> bytes:
 
 
 _CHOICE = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": f"hello there{MARKER}"}}
-_COMPLETION = json_response({**_ID, "object": "chat.completion", "choices": [_CHOICE], "usage": _USAGE})
+COMPLETION = json_response({**_ID, "object": "chat.completion", "choices": [_CHOICE], "usage": _USAGE})
 _STREAM_HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
 _TOKEN = _delta({"content": f" token{MARKER}"})
 _STREAM_END = _delta({}, "stop") + _chunk(choices=[], usage=_USAGE) + _event("[DONE]") + b"0\r\n\r\n"
@@ -94,7 +94,7 @@ async def serve() -> None:
             transport.write(_STREAM_HEAD + _TOKEN)
             phases[tick % _PHASES][transport] = (request.get("max_tokens") or request["max_completion_tokens"]) - 1
         else:
-            transport.write(_COMPLETION)
+            transport.write(COMPLETION)
 
     server = await loop.create_server(lambda: ChatConnection(on_chat), "127.0.0.1", 0, backlog=4096)
     print("{}:{}".format(*server.sockets[0].getsockname()), flush=True)

@@ -10,7 +10,8 @@ rendezvous affinity   a hash of the prompt's key and the endpoint's name (Thaler
 
 Every node computes the same rendezvous affinities, so nodes agree without sharing a table. They also agree on what to
 move when an endpoint is busy: the prefixes for which another endpoint scores nearly as high. Hashing spreads prefixes
-unevenly, however, so it only dominates while other nodes are sending requests too.
+unevenly, however, so it only dominates while other nodes are sending requests too. An optimisation knows better: the
+lanes of its candidates (`meshnode.programs.tasks.lanes`) are dealt to the servers in turn, and outweigh the hash.
 
 A prefix with more requests in flight than one endpoint's share loses its value, and so spreads over the endpoints. No
 endpoint gets a request while it is far above the mean load (bounded loads: Mirrokni, Thorup and Zadimoghaddam 2018).
@@ -24,11 +25,13 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping
 from hashlib import blake2b
 from time import monotonic
+from zlib import crc32
 
 from channels.rng import chance
 from meshnode.models.advertisements import Offer
 from meshnode.models.prompt_prefixes import Prompt
-from meshnode.models.request_types import Answer, Backend, Call
+from meshnode.models.request_types import Answer, Backend, Call, Origin
+from meshnode.programs.tasks.lanes import lane_of
 
 MAX_BLOCKS = 16_384  # remembered prefixes; a long prompt has about a dozen
 
@@ -43,12 +46,14 @@ HOT_SHARE = 1.25  # a prefix with this multiple of the mean load in flight has h
 MIN_MATCH = 0.25  # a smaller match, such as a common system prompt, would attract every new prefix
 AFFINITY_DECAY = 0.95  # for each request with the same prefix that went elsewhere
 RENDEZVOUS_ALONE, RENDEZVOUS_SHARED = 0.5, 5.0  # its weight without and with other nodes' traffic
+LANE_AFFINITY = 3.0
 SHARING_DECAY = 0.98  # per request
 SHORT_BYTES = 1024  # a shorter prompt gains less from a cache than from avoiding a network hop
 LOCAL_BONUS = 0.5
 MAX_SLOWDOWN = 8.0
 RETRY_SLOW_S = 20.0  # an idle endpoint that was slow is tried again after this long
 _MAX_HOLDERS = 64
+_MAX_POOL = 64
 
 
 class _Prefix:
@@ -87,7 +92,7 @@ class PrefixBalancer:
         self._prefixes: OrderedDict[int, _Prefix] = OrderedDict()  # by block id, least recently used first
         self._traffic: defaultdict[str, _Traffic] = defaultdict(_Traffic)  # by model
 
-    def choose(self, prompt: Prompt, offers: Mapping[str, Offer], *, local: str | None = None) -> str:
+    def choose(self, prompt: Prompt, origin: Origin, offers: Mapping[str, Offer], *, local: str | None = None) -> str:
         """Return the name of the best endpoint; send the request through `tracked`. local: this node's endpoint."""
         offers = {name: offer for name, offer in offers.items() if offer.state == "ok"} or offers
         traffic = self._traffic[prompt.model]
@@ -106,12 +111,15 @@ class PrefixBalancer:
             hit_value = min(HIT_VALUE + HIT_VALUE_PER_LOAD * mean, slots)
             hit_value *= min(2.0, math.sqrt(prompt.size_bytes / TYPICAL_BYTES))
             recent, key_share = self._local_affinity(prompt, mean)
-            key_share *= RENDEZVOUS_ALONE + (RENDEZVOUS_SHARED - RENDEZVOUS_ALONE) * traffic.sharing
+            assigned, hash_weight = _endpoint_of_lane(origin, offers), RENDEZVOUS_ALONE
+            if assigned is None:
+                hash_weight += (RENDEZVOUS_SHARED - RENDEZVOUS_ALONE) * traffic.sharing
             key = prompt.blocks[prompt.key_blocks - 1].id
             for name in costs:
                 # The exponent makes an endpoint win in proportion to its weight, by a margin that suits any count.
                 rendezvous = _uniform_hash(key, name) ** (len(offers) / 4 / weights[name])
-                costs[name] -= hit_value * (recent.get(name, 0.0) + key_share * rendezvous)
+                agreed = LANE_AFFINITY if name == assigned else hash_weight * rendezvous
+                costs[name] -= hit_value * (recent.get(name, 0.0) + key_share * agreed)
         if local in costs and prompt.size_bytes < SHORT_BYTES:
             costs[local] -= LOCAL_BONUS
         return min(costs, key=lambda name: (costs[name], chance.random()))
@@ -191,6 +199,14 @@ class PrefixBalancer:
             traffic.sent_at = {name: at for name, at in traffic.sent_at.items() if at > retry_before}
         mean = sum(weights.values()) / len(weights)
         return {name: weight / mean for name, weight in weights.items()}
+
+
+def _endpoint_of_lane(origin: Origin, offers: Mapping[str, Offer]) -> str | None:
+    """Return the endpoint for a request's lane, if it has one. Concurrent runs start at different servers."""
+    if (lane := lane_of(origin.mark)) is None:
+        return None
+    servers = [name for name in sorted(offers) for _ in range(max(1, min(offers[name].servers, _MAX_POOL)))]
+    return servers[(crc32(origin.run.encode(errors="replace")) + lane) % len(servers)]
 
 
 def _uniform_hash(key: int, name: str) -> float:

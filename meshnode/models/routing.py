@@ -70,7 +70,7 @@ class ModelLoadBalancer:
             endpoint = endpoints.get(holder or "") or next(iter(endpoints.values()))
             return endpoint, endpoint.answer
         prompt, offers = prompt_of(call), {node_id: one.offer() for node_id, one in endpoints.items()}
-        chosen = self._balancer.choose(prompt, offers, local=None if local is None else local.node_id)
+        chosen = self._balancer.choose(prompt, call.origin, offers, local=None if local is None else local.node_id)
         return endpoints[chosen], self._balancer.tracked(endpoints[chosen].answer, prompt, chosen)
 
     async def find_holder(self, call: Call) -> str | None:

@@ -60,7 +60,7 @@ class ServerPool:
                 url = holder
             else:
                 urls = [url for url in untried if url not in failed] or untried
-                url = self._balancer.choose(prompt, {url: untried[url].offer() for url in urls})
+                url = self._balancer.choose(prompt, call.origin, {url: untried[url].offer() for url in urls})
             outcome: Answer | MeshError
             try:
                 outcome = await self._balancer.tracked(untried.pop(url).answer, prompt, url)(call)

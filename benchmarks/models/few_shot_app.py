@@ -1,0 +1,20 @@
+"""The program that `benchmarks.models.routing` optimises."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import meshnode
+from benchmarks.models.prefix_cache import few_shot_prompt
+
+app = meshnode.App()
+
+
+@app.program("few_shot")
+def few_shot() -> Callable[..., Any]:
+    def run(inputs: dict[str, str], session: Any, state: dict[str, Any]) -> dict[str, str]:
+        prompt = few_shot_prompt(state["instructions"], state.get("demos", ()), inputs["question"])
+        return {"answer": session.models.chat("small", prompt).text}
+
+    return run

@@ -1,0 +1,21 @@
+"""Carries a task's lane to the model router.
+
+An optimisation evaluates its candidates in numbered lanes, one at a time in each. The router prefers a different model
+server for each lane, so that a candidate's prompt is computed on one server only. The lane is a suffix of the task's
+mark, which already accompanies each of the task's model requests.
+"""
+
+from __future__ import annotations
+
+_SEPARATOR = "@"
+
+
+def lane_suffix(lane: int | None) -> str:
+    """Return the end of the mark of a task in this lane."""
+    return "" if lane is None else f"{_SEPARATOR}{lane}"
+
+
+def lane_of(mark: str) -> int | None:
+    """Return the lane in a task's mark, if any."""
+    _, separator, lane = mark.rpartition(_SEPARATOR)
+    return int(lane) if separator and lane.isdecimal() and len(lane) < 10 else None
