@@ -25,7 +25,7 @@ from meshnode.models.upstream_errors import should_fail_over
 
 EXPLORE_INTERVAL_S = 20.0  # explore a model this long after its last request
 EXPLORE_ONE_IN = 20  # at most one in this many requests explores
-EXPLORE_DEGRADED_ONE_IN = 2  # the same for a degraded model
+RECHECK_INTERVAL_S, RECHECK_ONE_IN = 20.0, 2  # the same limits for a degraded model
 MIN_SAMPLES = 3  # explore sooner until a model has this many samples
 WEIGHT = 0.15  # weight of the newest sample in a moving average
 OLD_WEIGHT = 0.5  # weight when the previous sample is old
@@ -187,10 +187,11 @@ class ModelGroup:
         return [explored, self.preferred, *(model for model in others if model != explored)]
 
     def _should_explore(self, member: GroupMemberStatistics) -> bool:
-        is_stale = monotonic() - member.at >= EXPLORE_INTERVAL_S
+        unused_s = monotonic() - member.at
         if self._since_try >= EXPLORE_ONE_IN:
-            return is_stale or member.calls < MIN_SAMPLES
-        if self._since_try < EXPLORE_DEGRADED_ONE_IN or not (is_stale and member.is_degraded and member.is_idle):
+            return unused_s >= EXPLORE_INTERVAL_S or member.calls < MIN_SAMPLES
+        is_due = self._since_try >= RECHECK_ONE_IN and unused_s >= RECHECK_INTERVAL_S
+        if not (is_due and member.is_degraded and member.is_idle):
             return False
         preferred, second_usd = self.seen[self.preferred], self.settings.second_usd
         best_took_s = 0.0 if member.best_took_s == math.inf else member.best_took_s

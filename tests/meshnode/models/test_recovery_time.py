@@ -1,4 +1,4 @@
-"""A model that has recovered gets its traffic back within a minute. Runs with the default constants, in virtual time."""
+"""A model that has recovered gets its traffic back within a minute. Uses default constants and virtual time."""
 
 from __future__ import annotations
 
