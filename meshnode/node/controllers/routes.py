@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member
@@ -65,12 +66,15 @@ class AdviceRoutes:
         except UNDECODABLE as error:
             raise InvalidInput(f"body: {error}") from None
         if wanted.allow is not None:
-            return json_response({"nodes": await self._allow(wanted.allow, wanted)})
+            nodes = await self._allow(wanted.allow, wanted)
+            audit("advice.allow", target=wanted.allow, nodes=nodes)
+            return json_response({"nodes": nodes})
         if (decision := wanted.undo or wanted.take) is None:
             raise InvalidInput("specify an action: undo, take or allow")
         member, number = await self._found(decision)
         turn = ResolveDecision("undo" if wanted.undo is not None else "take", number)
         done = await self._node.mesh.request(member.node_id, turn, timeout_s=REQUEST_TIMEOUT_S)
+        audit("advice.undo" if wanted.undo is not None else "advice.take", target=f"{member.name}:{number}")
         return json_response({"node": member.name, **plain([done])[0]})
 
     async def _allow(self, kind: str, wanted: AdviceAction) -> list[str]:
