@@ -280,6 +280,8 @@ class ResponseStream:
     def _complete(self, error: BaseException | None) -> None:
         if not self.is_done:
             self.is_done = True
+            if self.timer is not None:
+                self.timer.close()
             usage = self.usage
             for callback in self.callbacks:
                 callback(error, usage)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextvars import ContextVar
 from types import TracebackType
 from typing import Any
@@ -13,9 +14,9 @@ from meshnode.errors import MeshTimeout
 class StreamTimer:
     """A context manager that raises MeshTimeout if the server is silent for too long, or after `total_s`.
 
-    Unlike `asyncio.timeout`, it is restarted without rescheduling a loop timer, which would be too slow for each chunk.
-    Nested uses in one task share the outermost one's timer. is_thinking: whether `first_token_s` applies, rather than
-    `gap_s`; set before `restart`.
+    Unlike `asyncio.timeout`, it is entered and restarted without scheduling a loop timer, which would be too slow for
+    each chunk, so call `close` at the end. Uses may nest within one task. is_thinking: whether `first_token_s` applies
+    rather than `gap_s`; set it before `restart`.
     """
 
     __slots__ = (
@@ -30,6 +31,8 @@ class StreamTimer:
         self._total_s = total_s
         self._deadline = self._loop.time() + total_s
         self._task: asyncio.Task[Any] | None = None
+        self._handle: asyncio.TimerHandle | None = None
+        self._handle_due = math.inf
         self._depth = 0
         self._expired = False
         self.is_thinking = True
@@ -38,9 +41,14 @@ class StreamTimer:
     def restart(self) -> None:
         """Restart the silence limit. Call it for all received bytes, even if translation drops them."""
         self._due = self._loop.time() + (self._first_token_s if self.is_thinking else self._gap_s)
-        if self._depth and self._due < self._handle_due:
-            self._handle.cancel()
+        if self._handle is None or self._due < self._handle_due:
             self._schedule()
+
+    def close(self) -> None:
+        """Cancel the loop timer."""
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
 
     def __enter__(self) -> None:
         if not self._depth:
@@ -48,14 +56,12 @@ class StreamTimer:
             assert task is not None
             self._cancelling = task.cancelling()
             self.restart()
-            self._schedule()
         self._depth += 1
 
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
         self._depth -= 1
         if self._depth:
             return
-        self._handle.cancel()
         task, self._task = self._task, None
         if self._expired and task is not None:
             self._expired = False
@@ -63,13 +69,17 @@ class StreamTimer:
                 raise MeshTimeout(f"the model server {self._describe()}") from None
 
     def _schedule(self) -> None:
-        self._handle_due: float = min(self._due, self._deadline)
-        self._handle: asyncio.TimerHandle = self._loop.call_at(self._handle_due, self._on_timer)
+        self.close()
+        self._handle_due = min(self._due, self._deadline)
+        self._handle = self._loop.call_at(self._handle_due, self._on_timer)
 
     def _on_timer(self) -> None:
+        self._handle = None
+        if self._task is None or self._expired:
+            return  # nobody is waiting for the server
         if min(self._due, self._deadline) > self._handle_due:
             self._schedule()
-        elif self._task is not None and not self._expired:
+        else:
             self._expired = True
             self._task.cancel()
 
@@ -79,7 +89,7 @@ class StreamTimer:
         if self.has_started:
             problem = "exceeded the request timeout" if is_total else f"sent nothing for {silence_s:g} s"
             return f"{problem}, in the middle of its response"
-        if self._first_token_s == float("inf"):
+        if self._first_token_s == math.inf:
             return f"did not respond within {self._total_s:g} s"
         return f"did not start responding within {self._total_s if is_total else silence_s:g} s"
 

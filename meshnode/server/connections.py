@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-#: The time for a TLS handshake and the request headers, from the connection's start or its last response.
+#: The time allowed for a TLS handshake, and for request headers after that or after the last response.
 HEADER_TIMEOUT_S = 10.0
 _SWEEPS = 10  # per timeout. Counting sweeps rather than time keeps a stall of this process from closing connections.
 _BACKLOG = 4096
@@ -112,11 +112,11 @@ class Connections:
 
     def _sweep(self) -> None:
         self._sweeps += 1
+        # Stopping when nothing is idle lets an idle node sleep.
+        self._sweeper = self._loop.call_later(HEADER_TIMEOUT_S / _SWEEPS, self._sweep) if self._idle else None
         while self._idle and self._idle[oldest := next(iter(self._idle))] < self._sweeps:
             self.mark_idle(oldest)
             oldest.expire()
-        # Stopping when nothing is idle lets an idle node sleep.
-        self._sweeper = self._loop.call_later(HEADER_TIMEOUT_S / _SWEEPS, self._sweep) if self._idle else None
 
 
 class _Opening:

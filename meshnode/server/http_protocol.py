@@ -111,7 +111,7 @@ class HttpServerProtocol(HttpToolsProtocol):
         self._in_head = True
         self._head_size = 0
         if self._is_lingering:
-            self._socket.close()
+            self._writer.close()
         elif not self.parser.should_upgrade():
             super().on_message_complete()
             if not self.pipeline:
@@ -176,10 +176,9 @@ class HttpServerProtocol(HttpToolsProtocol):
         for task in self.cancel_on_close:
             task.cancel()
         self._registry.remove(self)
-        self._in_head = True  # nothing is left to linger for
-        super().connection_lost(exc)
-        # Break the reference cycles, so that the connection is freed without a garbage collection.
         self._writer.detach()
+        super().connection_lost(exc)
+        # With the writer detached, this breaks the reference cycles that would await a garbage collection.
         self.scope = self.cycle = None  # type: ignore[assignment] # as before the first request
 
     def shutdown(self) -> None:
@@ -260,8 +259,9 @@ class _CoalescingTransport:
 
     def close(self) -> None:
         """Flush and close the transport."""
-        self.flush()
-        self._close()
+        if not self.is_closing():  # closing twice breaks asyncio's TLS transport
+            self.flush()
+            self._close()
 
     def detach(self) -> None:
         """Restore the transport's own `close`."""

@@ -22,6 +22,7 @@ def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, to
                 answer = await backend(call)
         finally:
             current_timer.reset(token)
+            timer.close()
         if answer.body is None:
             timer.has_started = True
             if answer.chunks.timer is None:  # a plugin's stream, whose events are not classified
