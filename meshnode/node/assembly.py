@@ -35,6 +35,7 @@ from meshnode.node.direct_links import LinkNegotiator
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
+from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.listeners import BoundSockets, bind, record_of
 from meshnode.node.member_directory import MemberDirectory
@@ -63,6 +64,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     identity: Identity
     name: str
     directory: MemberDirectory
+    former_mesh: FormerMesh = msgspec.field(default_factory=FormerMesh)
     dispatch: Dispatch
     mesh: NodeMesh
     spans: SpanRecorder | None
@@ -128,6 +130,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             work=work,
             network=bound.network,
             membership=membership,
+            former_mesh=self.former_mesh,
             events=events,
             replication=replication,
             home=backend,

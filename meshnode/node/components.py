@@ -20,6 +20,8 @@ from meshnode.errors import ConfigError
 from meshnode.models.service import Models
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
+from meshnode.node.former_mesh import FormerMesh, holds_only_configuration
+from meshnode.node.reconnect import invite_departed, retry_seeds
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
@@ -52,6 +54,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     work: TaskService
     network: RelayNetwork
     membership: Membership
+    former_mesh: FormerMesh
     events: NodeEvents
     replication: Replication
     home: NodeStateBackend
@@ -74,7 +77,8 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         if self.membership.mesh_id is None and config.outbound_only and not config.seeds:
             raise ConfigError("an outbound-only node cannot found a mesh; name a reachable member with --seed")
         self.work.on_version(self._follow_version)
-        founded = await self.membership.join(config.seeds, config.join_timeout_s, expect=expect)
+        self.former_mesh.is_unused = self._is_unused
+        founded = await self.former_mesh.join_or_found(self.membership, config)
         mesh_id = self.membership.mesh_id
         assert mesh_id is not None
         if founded:
@@ -88,6 +92,11 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         self.supervisor.start("own address", self.network.monitor.run)
         await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)
         end_founding(config.data_dir)
+        if config.role == "node" and config.seeds:
+            self.supervisor.start("seeds", lambda: retry_seeds(self.membership, config.seeds))
+        if config.role == "node" and self.secured is not None:
+            seeds = () if founded else config.seeds
+            self.supervisor.start("invitations", lambda: invite_departed(self.membership, seeds))
         await self.home.open()
         self.supervisor.start("variables of others", lambda: self.home.watch(self.membership.set_home))
         self.work.follow(self.home.state, self.variables.all)
@@ -107,10 +116,25 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         """Wait for the first sync, register the variables that the app declares, and wait briefly for the commit."""
         if self.variables.declared or self.config.http:
             await self.replication.freshness.wait()  # so that a node of a healthy mesh is ready once it has started
+            if not self.replication.freshness.is_synced:
+                log.warning(
+                    "without a leader this node cannot change shared variables, call limited or priced models, or "
+                    "start detached runs; it recovers by itself",
+                    reason=self.replication.freshness.problem,
+                )
         if self.variables.declared:
             registered = self.supervisor.start("declared variables", self.variables.register_declared)
             # Make them writable as soon as the node serves. Without a leader, registration finishes later.
             await asyncio.wait([registered], timeout=_REGISTERED_S if self.home.state.freshness.is_synced else 0)
+
+    def _is_unused(self) -> bool:
+        """Whether this node is alone, and neither its state nor its spend records hold anything of value."""
+        others = [member for member in self.membership.members() if member.node_id != self.membership.me.node_id]
+        return (
+            all(member.role == "client" and member.state in ("left", "dead") for member in others)
+            and not any(total.money for total in self.models.spending.totals.values())
+            and holds_only_configuration(self.replication.machine, self.variables.declared)
+        )
 
     def _follow_version(self, version: str) -> None:
         """Propagate a new app version to membership and ecosystems."""
@@ -138,8 +162,14 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         """Return the health of each component."""
         living = sum(member.state == "alive" for member in self.membership.members())
         workers = self.work.statistics()
+        split = {"status": "degraded", "problem": problem} if (problem := self.former_mesh.problem) else {}
         return {
-            "membership": {"status": "ok", "alive": living, "refuted": self.membership.statistics()["refuted"]},
+            "membership": {
+                "status": "ok",
+                "alive": living,
+                "refuted": self.membership.statistics()["refuted"],
+                **split,
+            },
             "channels": {"status": "ok"},
             "network": self.network.describe(),
             **self.home.health(),

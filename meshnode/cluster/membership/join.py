@@ -84,7 +84,7 @@ class SeedJoiner(msgspec.Struct):
     network: Network | None = None  # None: no relays
     has_key: bool = False  # whether this node has a mesh key
     expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
-    hopeless: bool = False  # set when retrying cannot help
+    rejecting: set[str] = set()  # the seeds through which retrying cannot help
     _waiting: dict[bytes, asyncio.Future[JoinResponse | JoinRejection]] = {}
     _silent: dict[SocketAddress, Refused] = {}  # cached diagnoses of unresponsive seeds
 
@@ -106,8 +106,8 @@ class SeedJoiner(msgspec.Struct):
             if self._should_bootstrap(seeds, reasons, rounds):
                 return False
             others = [reason for reason in reasons.values() if not isinstance(reason, SeedIsSelf)]
-            self.hopeless = all(isinstance(reason, Refused) and reason.final for reason in others)
-            if self.hopeless or loop.time() + backoff >= deadline:
+            self.rejecting = {seed for seed, reason in reasons.items() if isinstance(reason, Refused) and reason.final}
+            if len(self.rejecting) == len(others) or loop.time() + backoff >= deadline:
                 message = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
                 raise JoinError(f"cannot join through any seed ({message}){self._missing(reasons)}")
             await asyncio.sleep(backoff)

@@ -221,6 +221,8 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
     """A request to join. `mesh_id` is empty if the sender has never been in a mesh.
 
     Padding keeps the request at least as large as the response, which prevents amplification attacks.
+
+    With `inviter`, the sender's gossip address, it is an invitation into the sender's mesh and gets no response.
     """
 
     nonce: bytes
@@ -228,6 +230,7 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
     name: Name
     mesh_id: str
     padding: bytes = b""
+    inviter: str = ""
 
 
 class IdentityHolder(msgspec.Struct, array_like=True, frozen=True):

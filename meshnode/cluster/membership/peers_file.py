@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from meshnode.cluster.membership.swim import Swim
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
@@ -31,6 +32,15 @@ class StoredPeer(msgspec.Struct, frozen=True):
 class _File(msgspec.Struct, frozen=True):
     mesh_id: str
     peers: list[StoredPeer]
+
+
+def peers_of(swim: Swim) -> list[StoredPeer]:
+    """Return the members to store: all others that have not left, live ones first because the list is truncated."""
+    return [
+        StoredPeer(member.name, member.address, swim.alive(member.node_id).hex())
+        for member in sorted(swim.members(), key=lambda member: member.state)
+        if member.node_id != swim.me.node_id and member.state != "left"
+    ]
 
 
 def load_peers(path: Path, mesh_id: str) -> list[StoredPeer]:

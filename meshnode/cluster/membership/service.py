@@ -11,15 +11,15 @@ import math
 import random
 import socket
 import uuid
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 import structlog
 
-from meshnode.cluster.membership.channel_peers import ChannelPeers
+from meshnode.cluster.membership.channel_peers import ChannelPeers, PeerRequester
 from meshnode.cluster.membership.claim_authority import ClaimAuthority
 from meshnode.cluster.membership.effects import (
     Changed,
@@ -55,7 +55,7 @@ from meshnode.cluster.membership.messages import (
     encode_datagrams,
 )
 from meshnode.cluster.membership.network import Network
-from meshnode.cluster.membership.peers_file import StoredPeer, load_peers, save_peers
+from meshnode.cluster.membership.peers_file import StoredPeer, load_peers, peers_of, save_peers
 from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
 from meshnode.cluster.membership.settings import LAN, Settings
@@ -68,22 +68,14 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.runtime.driver import Driver
 from meshnode.core.runtime.ticks import Ticks
 from meshnode.errors import InvalidInput, JoinError, MeshError, TooLarge, Unreachable
-from meshnode.mesh import Caller, ChannelName, Member, MemberChange, R, Request
+from meshnode.mesh import Caller, ChannelName, Member, MemberChange, Request
 
 log = structlog.get_logger("meshnode.membership")
 
 _EXCHANGE_S = 10.0
-_PEERS_S = 5.0  # how long a node without seeds tries its stored peers before continuing alone
+_PEERS_S = 5.0  # how long a returning node tries its seeds and stored peers before continuing alone
 _SAVE_PEERS_S = 10.0
 _IN_FLIGHT_MAX = 64  # concurrent requests on the coordination channel
-
-
-class PeerRequester(Protocol):
-    """A function that sends a request to a peer, such as `Dispatch.request`."""
-
-    def __call__(self, peer: str, message: Request[R], *, timeout_s: float) -> Awaitable[R]:
-        """Send a request and await the response. Raises MeshError."""
-        ...
 
 
 class Membership:
@@ -142,6 +134,9 @@ class Membership:
         self._stored_peers: list[StoredPeer] = []
         self.events = Events(self._current_core, self._run)
         self._joining: SeedJoiner | None = None
+        self._rejecting: set[str] = set()  # addresses that rejected the last join for good
+        #: Called with a request from another mesh, and this node's mesh id. True: this node is about to move there.
+        self.on_other_mesh: Callable[[JoinRequest, str | None], bool] = lambda _request, _mesh_id: False
         self._joined = mesh_id is not None  # a returning member may accept joins immediately
         self._duplicate: asyncio.Future[IdentityHolder] | None = None
         self._in_flight: set[asyncio.Task[None]] = set()
@@ -165,31 +160,22 @@ class Membership:
         are up.
 
         Seeds and stored peers are retried with backoff until the timeout. Raises JoinError with the reason for each
-        seed, such as no response, a different mesh or a duplicate identity.
+        seed, such as no response, a different mesh or a duplicate identity. A returning node that gets no response
+        continues alone instead.
         """
         if self.me.slots:
             self._update_release_info(slots=self.me.slots)
         stored = load_peers(self._peers_file, self.mesh_id) if self._peers_file and self.mesh_id else []
         known = [peer.address for peer in stored if peer.address != self.me.address and not is_virtual(peer.address)]
         tried = list(dict.fromkeys([*seeds, *known]))
+        is_returning = self.mesh_id is not None and (self.me.role == "node" or not seeds)
         entered = False
-        if tried:
-            record = self._swim.me
-            joining = SeedJoiner(
-                self._transport, self._seal_join, self._enter, record.node_id, record.name, self.mesh_id, self._network
-            )
-            joining.expect = expect if self.mesh_id is None else None
-            joining.has_key = not isinstance(self._envelope, PlainEnvelope)
-            self._joining = joining
-            try:
-                entered = await joining.join(tried, timeout_s if seeds else min(timeout_s, _PEERS_S))
-            except JoinError:
-                if seeds or joining.hopeless:
-                    raise
-                # This node is already a member, so it continues and keeps retrying its peers.
-                log.warning("no known peer responds; continuing alone", mesh=self.mesh_id, peers=len(stored))
-            finally:
-                self._joining = None
+        try:
+            entered = await self.contact(tried, min(timeout_s, _PEERS_S) if is_returning else timeout_s, expect)
+        except JoinError as error:
+            if not is_returning or self._rejecting.issuperset(seeds or tried):
+                raise
+            log.warning("no known peer responds; continuing alone, and retrying", mesh=self.mesh_id, error=str(error))
         founded = not entered and self.mesh_id is None
         if not entered:
             self.mesh_id = self.mesh_id or uuid.uuid4().hex
@@ -197,6 +183,25 @@ class Membership:
         self._joined = True
         log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # includes this node
         return founded
+
+    async def contact(self, addresses: Sequence[str], timeout_s: float, expect: int | None = None) -> bool:
+        """Enter the mesh through any address. Return False if this node should create it instead. Raises JoinError."""
+        me = self._swim.me
+        self._joining = joining = SeedJoiner(
+            self._transport, self._seal_join, self._enter, me.node_id, me.name, self.mesh_id, self._network
+        )
+        joining.expect = expect if self.mesh_id is None else None
+        joining.has_key = not isinstance(self._envelope, PlainEnvelope)
+        try:
+            return bool(addresses) and await joining.join(addresses, timeout_s)
+        finally:
+            self._rejecting, self._joining = joining.rejecting, None
+
+    def invite(self, address: str) -> None:
+        """Invite whichever node is at an address into this mesh."""
+        if not (me := self.me).outbound_only:
+            invitation = JoinRequest(b"", me.node_id, me.name, self.mesh_id or "", inviter=me.address)
+            self._transport.send(address, self._seal_join(invitation))
 
     async def leave(self, timeout_s: float = 5.0) -> None:
         """Announce the leave and wait until it is acknowledged, fully gossiped or timed out."""
@@ -349,14 +354,7 @@ class Membership:
                 self._run(self._current_core().expect(bytes.fromhex(peer.alive)))
 
     def _save_peers(self, path: Path) -> None:
-        me = self._swim.me.node_id
-        # Live members first, because the list is truncated.
-        members = sorted(self._swim.members(), key=lambda member: member.state)
-        stored = [
-            StoredPeer(member.name, member.address, self._swim.alive(member.node_id).hex())
-            for member in members
-            if member.node_id != me and member.state != "left"
-        ]
+        stored = peers_of(self._swim)
         if self.mesh_id is not None and stored != self._stored_peers:
             self._stored_peers = stored
             save_peers(path, self.mesh_id, stored)
@@ -499,12 +497,16 @@ class Membership:
         if self._network is not None and (redirect := self._network.redirect(request)) is not None:
             return redirect
         mesh_id = self.mesh_id if self._joined else None
+        if request.mesh_id not in ("", self.mesh_id) and self.on_other_mesh(request, mesh_id):
+            mesh_id = None
         return answer_join(request, self._swim, mesh_id, dials_back=self._network is not None)
 
     def _answer_join(self, request: JoinRequest, source: str, length: int) -> None:
         if self._joining is not None and self._joining.is_own(request):
             return
         answer = self.respond_to_join(request)
+        if request.inviter:
+            return
         datagram = self._seal_join(answer, source)
         if isinstance(answer, JoinResponse) and len(datagram) > length:
             datagram = self._seal_join(msgspec.structs.replace(answer, holder=None), source)

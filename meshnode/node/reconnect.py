@@ -1,0 +1,60 @@
+"""Finds a node's mesh again: retries the seeds while it is alone, and invites restarted peers back.
+
+Gossip only retries members that it remembers as dead, and only within one mesh. That misses a seed that left or moved,
+and a founder that restarted without its state (see `former_mesh`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+
+from meshnode.cluster.membership.service import Membership
+from meshnode.core.addresses import is_virtual
+from meshnode.core.backoff import backoff_delay
+from meshnode.errors import JoinError
+from meshnode.mesh import Member
+
+INVITE_INTERVAL_S = 2.0
+INVITE_FOR_S = 24 * 3600.0
+MAX_INVITED = 8  # the most recent departures
+INVITERS = 3  # so that the traffic does not grow with the mesh
+RETRY_S, RETRY_MAX_S, ATTEMPT_S = 2.0, 15.0, 5.0
+
+
+async def retry_seeds(membership: Membership, seeds: Sequence[str]) -> None:
+    """Contact the seeds, with backoff, whenever no other node is alive. Runs until cancelled."""
+    backoff_s, has_had_peers = RETRY_S, False
+    while True:
+        if len(_live_nodes(membership.members())) > 1:
+            backoff_s, has_had_peers = RETRY_S, True
+        elif not (has_had_peers and membership.me.outbound_only):  # its uplink reconnects by itself
+            with contextlib.suppress(JoinError):
+                await membership.contact(seeds, ATTEMPT_S)
+            backoff_s = backoff_delay(backoff_s, RETRY_MAX_S)
+        await asyncio.sleep(backoff_s)
+
+
+async def invite_departed(membership: Membership, seeds: Sequence[str]) -> None:
+    """Send invitations to the addresses of nodes that died or left, and then to the seeds too. Runs until cancelled."""
+    departed: dict[str, float] = {}  # address -> when it was first missed, oldest first
+    while True:
+        members, now = membership.members(), asyncio.get_running_loop().time()
+        live = _live_nodes(members)
+        in_use = {member.address for member in live}
+        for member in members:
+            if member.role == "node" and not member.batch_job and not is_virtual(member.address):
+                departed.setdefault(member.address, now)
+        departed = {
+            address: at for address, at in departed.items() if address not in in_use and now - at < INVITE_FOR_S
+        }
+        inviters = sorted(member.node_id for member in live if not member.outbound_only)[:INVITERS]
+        if (departed or len(live) == 1) and membership.me.node_id in inviters:
+            for address in {*list(departed)[-MAX_INVITED:], *seeds} - in_use:
+                membership.invite(address)
+        await asyncio.sleep(INVITE_INTERVAL_S)
+
+
+def _live_nodes(members: Sequence[Member]) -> list[Member]:
+    return [member for member in members if member.role == "node" and member.state in ("alive", "suspect")]
