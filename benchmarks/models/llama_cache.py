@@ -37,7 +37,7 @@ def start_server(stack: ExitStack, where: Path) -> str:
 
 
 def requests_of(rng: Random) -> list[Messages]:
-    instructions = [" ".join(rng.choices(_WORDS, k=300)) for _ in range(CANDIDATES)]
+    instructions = [" ".join(rng.choices(_WORDS, k=200)) for _ in range(CANDIDATES)]
     requests = [few_shot_prompt(one, [], f"What is {n} + 1?") for one in instructions for n in range(QUESTIONS)]
     return rng.sample(requests, len(requests))
 

@@ -10,8 +10,9 @@ rendezvous affinity   a hash of the prompt's key and the endpoint's name (Thaler
 
 Every node computes the same rendezvous affinities, so nodes agree without sharing a table. They also agree on what to
 move when an endpoint is busy: the prefixes for which another endpoint scores nearly as high. Hashing spreads prefixes
-unevenly, however, so it only dominates while other nodes are sending requests too. An optimisation knows better: the
-lanes of its candidates (`meshnode.programs.tasks.lanes`) are dealt to the servers in turn, and outweigh the hash.
+unevenly, however, so it only dominates while other nodes are sending requests too, and never for a conversation that
+this node has seen. An optimisation knows better than the hash: the lanes of its candidates
+(`meshnode.programs.tasks.lanes`) are dealt to the servers in turn.
 
 A prefix with more requests in flight than one endpoint's share loses its value, and so spreads over the endpoints. No
 endpoint gets a request while it is far above the mean load (bounded loads: Mirrokni, Thorup and Zadimoghaddam 2018).
@@ -59,13 +60,14 @@ _MAX_POOL = 64
 class _Prefix:
     """This node's requests with one prefix. last_sent: the value of `sent` after each endpoint's latest request."""
 
-    __slots__ = ("in_flight", "last_sent", "sent")
+    __slots__ = ("in_flight", "last_sent", "longest_bytes", "sent")
 
     def __init__(self) -> None:
-        self.sent = self.in_flight = 0
+        self.sent = self.in_flight = self.longest_bytes = 0
         self.last_sent: dict[str, int] = {}
 
-    def record(self, endpoint: str) -> None:
+    def record(self, endpoint: str, prompt_bytes: int) -> None:
+        self.longest_bytes = max(self.longest_bytes, prompt_bytes)
         self.sent += 1
         self.in_flight += 1
         self.last_sent[endpoint] = self.sent
@@ -110,9 +112,9 @@ class PrefixBalancer:
             slots = sum([offer.places for offer in offers.values()]) / len(offers)
             hit_value = min(HIT_VALUE + HIT_VALUE_PER_LOAD * mean, slots)
             hit_value *= min(2.0, math.sqrt(prompt.size_bytes / TYPICAL_BYTES))
-            recent, key_share = self._local_affinity(prompt, mean)
+            recent, key_share, is_follow_up = self._local_affinity(prompt, mean)
             assigned, hash_weight = _endpoint_of_lane(origin, offers), RENDEZVOUS_ALONE
-            if assigned is None:
+            if assigned is None and not is_follow_up:
                 hash_weight += (RENDEZVOUS_SHARED - RENDEZVOUS_ALONE) * traffic.sharing
             key = prompt.blocks[prompt.key_blocks - 1].id
             for name in costs:
@@ -132,7 +134,7 @@ class PrefixBalancer:
             traffic.in_flight += 1
             traffic.sent_at[endpoint] = self._clock()
             for prefix in prefixes:
-                prefix.record(endpoint)
+                prefix.record(endpoint, prompt.size_bytes)
 
             def finish(*_: object) -> None:
                 traffic.in_flight -= 1
@@ -161,23 +163,25 @@ class PrefixBalancer:
             known.popitem(last=False)
         return found
 
-    def _local_affinity(self, prompt: Prompt, mean_load: float) -> tuple[dict[str, float], float]:
+    def _local_affinity(self, prompt: Prompt, mean_load: float) -> tuple[dict[str, float], float, bool]:
         """Return the share of the prompt that each endpoint has recently seen, and the share that the key covers.
 
-        Both discount the blocks of hot prefixes.
+        Both discount the blocks of hot prefixes. The third value is whether the prompt is longer than all that it
+        matches, as a conversation's next turn is.
         """
         recent: dict[str, float] = {}
         key_share = matched = 0.0
+        hashed_bytes, has_grown = sum([block.size_bytes for block in prompt.blocks]), False
         for index, block in enumerate(prompt.blocks):
-            share = block.size_bytes / prompt.size_bytes
+            share = block.size_bytes / hashed_bytes
             if (prefix := self._prefixes.get(block.id)) is not None:
-                matched += share
+                matched, has_grown = matched + share, prompt.size_bytes > prefix.longest_bytes
                 share /= 1 + (prefix.in_flight / (HOT_SHARE * mean_load)) ** 2
                 for name, sent in prefix.last_sent.items():
                     recent[name] = recent.get(name, 0.0) + share * AFFINITY_DECAY ** (prefix.sent - sent)
             if index < prompt.key_blocks:
                 key_share += share
-        return recent if matched >= MIN_MATCH else {}, key_share
+        return (recent, key_share, has_grown) if matched >= MIN_MATCH else ({}, key_share, False)
 
     def _weights(self, offers: Mapping[str, Offer], traffic: _Traffic) -> dict[str, float]:
         """Return each endpoint's relative capacity; the mean is 1.

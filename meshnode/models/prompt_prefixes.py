@@ -26,7 +26,10 @@ class Block(NamedTuple):
 
 
 class Prompt(NamedTuple):
-    """A prompt's complete blocks. key_blocks: how many of them form its routing key. size_bytes: their total size."""
+    """A prompt's complete blocks.
+
+    key_blocks: how many of them form its routing key. size_bytes: that of the whole prompt.
+    """
 
     model: str
     blocks: list[Block]
@@ -54,4 +57,4 @@ def prompt_of(call: Call) -> Prompt:
         if end.bit_count() == 1 and end <= _SHARED_FRACTION * len(text):
             key_blocks = len(blocks)
         start = end
-    return Prompt(call.model, blocks, key_blocks, start)
+    return Prompt(call.model, blocks, key_blocks, len(text))
