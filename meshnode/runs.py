@@ -11,10 +11,11 @@ This machine's runs need no node; `node=` reads any run of a mesh. All calls blo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import closing, nullcontext, suppress
+from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -22,12 +23,14 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import node_registry
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import ConfigError, InvalidInput, MeshError
-from meshnode.evaluation import forward_rows
+from meshnode.evaluation import conditions, forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
-from meshnode.evaluation.options import NO_METRIC
+from meshnode.evaluation.metric_results import Metrics
+from meshnode.evaluation.options import EVALUATE, NO_METRIC, check_metrics, check_options
 from meshnode.evaluation.outages import is_infrastructure_failure
-from meshnode.evaluation.results import percent
+from meshnode.evaluation.rescoring import Score, rescore, score_here
+from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import RemoteRuns, http_query
 from meshnode.evaluation.store.run_liveness import run_status
@@ -42,7 +45,7 @@ from meshnode.evaluation.store.runs import (
     check_run_id,
     resolve_run,
 )
-from meshnode.evaluation.stored_row import StoredRow, account_of, to_stored_row
+from meshnode.evaluation.stored_row import StoredRow, account_of, to_row, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimisation.history import KIND, load_trials
 from meshnode.usage import Tally, Use
@@ -54,7 +57,7 @@ PAGE = 500
 
 
 def load(run: str = LAST, *, runs: str | None = None, node: str | None = None) -> KeptRun:
-    """Load a run by id, or the newest run.
+    """Load a run by id or name, or the newest run.
 
     runs: a run store's URL. node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh. With
     neither, the default store comes first, then the mesh of a node on this machine.
@@ -161,6 +164,21 @@ class KeptRun:
         except UNDECODABLE:
             return None
 
+    @cached_property
+    def conditions(self) -> dict[str, Any]:
+        """What the run measured: the values of "app", "files", "data", "lm", "variables", "models" and "served_by".
+
+        For an optimisation, those of its best trial. Empty for a run of an earlier release.
+        """
+        summary = self.run.summary or {}
+        if self.run.kind == forward_rows.KIND or (self.run.kind != KIND and "examples" in summary):
+            return dict(summary.get("conditions", {}))
+        found = conditions.Conditions()
+        for row in self.every(SPAN * summary.get("best", 0)):
+            with suppress(*UNDECODABLE):
+                found.add(to_row(row, 0, with_prediction=False).facts or ())
+        return found.describe()
+
     def scores(self, *, trial: int = 0) -> list[Scored]:
         """Return each row's index, score and failure flag, by index. `trial` selects an optimisation's trial."""
         first = trial * SPAN
@@ -240,7 +258,47 @@ class KeptRun:
         if not (self.is_scored and later.is_scored):
             apart["metric"] = (both["metric"][0] or "none", both["metric"][1] or "none")
         unscored = self.infrastructure_failures(), later.infrastructure_failures()
-        return msgspec.structs.replace(compare(self.scores(), later.scores(), unscored=unscored), apart=apart)
+        return msgspec.structs.replace(
+            compare(self.scores(), later.scores(), unscored=unscored),
+            apart=apart,
+            conditions=conditions.differences(self.conditions, later.conditions),
+            mixed=(conditions.mixed(self.conditions), conditions.mixed(later.conditions)),
+        )
+
+    def rescore(
+        self, metric: Metrics, *, mesh: Any = None, name: str | None = None, **options: Any
+    ) -> EvaluationResult:
+        """Score the stored predictions with other metrics, as a new run. The program is not called.
+
+        Functions and built-in metrics run in this thread. With `mesh`, a connection, named metrics run on its nodes,
+        and `options` such as `budget` go to its `evaluate`. Raises InvalidInput, UnknownMethod or StorageError.
+        """
+
+        def score_on_mesh(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
+            result: EvaluationResult = mesh.evaluate(
+                self.program,
+                inputs,
+                metric=metric,
+                predictions=True,
+                keep=False,
+                keep_results=False,
+                on_row=on_row,
+                **options,
+            )
+            return result.spent
+
+        check_metrics(self.program, metric)
+        if options and mesh is None:
+            raise InvalidInput(f"{min(options)} applies only to scoring on a mesh; pass mesh=")
+        return self.rescore_with(score_here(metric) if mesh is None else score_on_mesh, metric, name=name)
+
+    def rescore_with(self, score: Score, metric: Metrics, *, name: str | None = None) -> EvaluationResult:
+        """Like `rescore`, with any scorer. A run that was read through a node is rescored into this machine's store."""
+        check_options(EVALUATE, {"name": name})
+        checkpoint = self._store.load_checkpoint(self.run_id)
+        is_remote = isinstance(self._store, RemoteRuns)
+        with closing(open_runs(default_url())) if is_remote else nullcontext(cast("Runs", self._store)) as store:
+            return rescore(self.run, self.every(), checkpoint.state if checkpoint else None, store, metric, score, name)
 
     def diff(self, later: KeptRun) -> list[str]:
         """Return a unified diff of the two program states, as lines."""

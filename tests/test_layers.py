@@ -51,7 +51,7 @@ DEFERRED = {
     "meshnode.workers.code_version": ("importlib.metadata",),
     "meshnode.workers.output_capture": ("meshnode.core.logs",),
     "meshnode.workers.program_session": ("meshnode.models", "meshnode.core.tracing"),
-    "meshnode.workers.runner": ("meshnode.evaluation",),
+    "meshnode.workers.task_setup": ("meshnode.evaluation",),
 }
 IMPURE = {
     "asyncio",

@@ -24,8 +24,8 @@ columns_option = click.option(
 )
 
 
-def _require_metric(context: click.Context, _parameter: click.Parameter, metric: str | None) -> str | None:
-    if metric is None and not context.resilient_parsing:
+def _require_metric(context: click.Context, _parameter: click.Parameter, metric: Any) -> Any:
+    if metric in (None, ()) and not context.resilient_parsing:
         raise click.UsageError("specify how answers are scored, for example --metric exact")
     return metric
 
@@ -36,6 +36,28 @@ metric_option = click.option(
     callback=_require_metric,
     help="exact, contains, f1, semantic, number, choice, or the name of an @app.metric.",
 )
+
+
+metrics_option = click.option(
+    "--metric",
+    "metrics",
+    metavar="M",
+    multiple=True,
+    callback=_require_metric,
+    help="exact, contains, f1, semantic, number, choice, or the name of an @app.metric. exact@FIELD compares another "
+    "field. Repeat it for further scores.",
+)
+
+
+@dataclass(frozen=True)
+class _Head:
+    """The first examples of data that can be read again."""
+
+    examples: Iterable[dict[str, Any]]
+    limit: int | None
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        return itertools.islice(self.examples, self.limit)
 
 
 @dataclass(frozen=True)
@@ -61,7 +83,9 @@ class CheckedDataset:
             print_status(warning)
 
 
-def precheck_files(data: Sequence[str], columns: Sequence[str], metric: str) -> CheckedDataset:
+def precheck_files(
+    data: Sequence[str], columns: Sequence[str], metric: str, limit: int | None = None
+) -> CheckedDataset:
     """Read the files once up front, to report a bad line early. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
     from meshnode.evaluation.metric_precheck import SAMPLE_SIZE
@@ -70,14 +94,13 @@ def precheck_files(data: Sequence[str], columns: Sequence[str], metric: str) -> 
     if "-" in data and sys.stdin.isatty():
         print_status("type the examples, one JSON object per line; finish with Ctrl-D")
     examples = read_examples(*data, columns=columns or None)
-    reading = iter(examples)
+    head = _Head(examples, limit)
+    reading = iter(head)
     if not examples.can_be_read_again:
         first = list(itertools.islice(reading, 1))  # reading more could block on a slow source
         return CheckedDataset(itertools.chain(first, reading), None, _metric_warning(metric, first), examples.paths)
     first = list(itertools.islice(reading, SAMPLE_SIZE))
-    return CheckedDataset(
-        examples, len(first) + sum(1 for _ in reading), _metric_warning(metric, first), examples.paths
-    )
+    return CheckedDataset(head, len(first) + sum(1 for _ in reading), _metric_warning(metric, first), examples.paths)
 
 
 def _metric_warning(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:

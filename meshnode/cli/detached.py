@@ -19,18 +19,14 @@ UPLOAD_S = 3600.0  # the node responds only once it has all the data
 
 def detach_options(command: F) -> F:
     """Add --detach and --name."""
-    command = click.option("--name", metavar="NAME", help="A name for the detached run, to use instead of its id.")(
-        command
-    )
+    command = click.option("--name", metavar="NAME", help="A name for the run, to use instead of its id.")(command)
     return click.option("--detach", is_flag=True, help="Submit the run to the mesh and return; see `runs wait`.")(
         command
     )
 
 
-def check_detach(detach: bool, name: str | None, attached_only: Mapping[str, Any]) -> None:
+def check_detach(detach: bool, attached_only: Mapping[str, Any]) -> None:
     """Reject conflicting options. attached_only: their values by flag, None if not given."""
-    if name is not None and not detach:
-        raise click.BadParameter("names a detached run; add --detach", param_hint="--name")
     for flag, value in attached_only.items():
         if detach and value is not None:
             advice = {
@@ -52,7 +48,23 @@ def submit_detached(
     config: Config | None,
     as_json: bool,
 ) -> dict[str, Any]:
-    """Submit a run, then print and return its status. options: the first line of POST /detached-runs.
+    """Submit a run, then print and return its status; see `submit`."""
+    status = submit(program, examples, {**options, "name": name}, node=node, config=config)
+    print_run_status(status, as_json=as_json)
+    if not as_json:
+        print_status(f"get the result with `meshnode runs wait {status['run']}`")
+    return status
+
+
+def submit(
+    program: str,
+    examples: Iterable[Mapping[str, Any]],
+    options: dict[str, Any],
+    *,
+    node: str | None,
+    config: Config | None,
+) -> dict[str, Any]:
+    """Submit a run and return its status. options: the first line of POST /detached-runs.
 
     With `config`, this process joins the mesh as a client instead of using a node's HTTP API.
     """
@@ -60,7 +72,7 @@ def submit_detached(
     from meshnode.cli.http_client import post_lines
     from meshnode.evaluation.journal import user_at_host
 
-    options = {**options, "name": name, "by": user_at_host()}
+    options = {**options, "by": user_at_host()}
     if config is None:
         chunks = request_chunks({"program": program, **options}, examples)
         [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
@@ -68,11 +80,8 @@ def submit_detached(
         status = _submit_as_client(program, examples, options, config)
     else:
         raise click.BadParameter("needs a running node; leave out --app, or add --seed", param_hint="--detach")
-    print_run_status(status, as_json=as_json)
     if "warning" in status:
         print_status(f"warning: {status['warning']}")
-    if not as_json:
-        print_status(f"get the result with `meshnode runs wait {status['run']}`")
     return status
 
 

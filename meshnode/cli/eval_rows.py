@@ -24,7 +24,7 @@ from meshnode.cli.output_files import OutputFile, publish
 from meshnode.core.host.atomic_files import is_stream
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.scheduler.messages import TaskError
+from meshnode.evaluation.results import row_from_json
 from meshnode.evaluation.stored_row import StoredRow
 from meshnode.evaluation.table_export import CsvLines, plain
 
@@ -135,9 +135,9 @@ class EvalRowWriter:
 
 def parse_row(row: Mapping[str, Any], example: Any) -> StoredRow:
     """Combine a streamed row with its example."""
-    details = row["error"]
-    error = None if details is None else TaskError(details["type"], details["message"], details["traceback"])
-    return StoredRow(index=row["index"], score=row["score"], example=example, prediction=row["prediction"], error=error)
+    parsed = row_from_json(row)
+    names = ("index", "score", "prediction", "error", "scores", "feedback", "truncated")
+    return StoredRow(example=example, **{name: getattr(parsed, name) for name in names})
 
 
 def _case(row: dict[str, Any]) -> str:

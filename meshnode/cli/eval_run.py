@@ -93,8 +93,7 @@ def evaluate_in_process(
             )
 
     with with_resume_hint(lambda: run_id), progress_bar(program) as show:
-        result: dict[str, Any] = run(work()).to_json()
-    del result["results"]
+        result: dict[str, Any] = run(work()).summary()
     return result
 
 

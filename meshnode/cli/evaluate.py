@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from itertools import product
 from math import fsum
 from pathlib import Path
 from statistics import fmean, stdev
@@ -10,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
-from meshnode.cli.detached import check_detach, detach_options, submit_detached
+from meshnode.cli.dataset_options import columns_option, data_argument, metrics_option
+from meshnode.cli.detached import check_detach, detach_options, submit, submit_detached
+from meshnode.cli.eval_variants import check_models, print_variants, variants_of
 from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import (
@@ -28,6 +31,7 @@ from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import EvalRowWriter
+    from meshnode.core.config.node import Config
     from meshnode.evaluation.stored_row import StoredRow
 
 SECONDS = click.FloatRange(0.001, 86_400)
@@ -38,7 +42,7 @@ EXIT_UNDER = 3
 @click.command("eval")
 @click.argument("program")
 @data_argument
-@metric_option
+@metrics_option
 @columns_option
 @click.option(
     "--distributed",
@@ -55,7 +59,28 @@ EXIT_UNDER = 3
 )
 @click.option("--retry-timeouts", is_flag=True, help="Retry timed-out examples on other nodes.")
 @click.option("--same-app", is_flag=True, help="Fail if the nodes run different versions of the program.")
-@click.option("--state", metavar="STATE.json", type=FILE, help="A file with the program's state.")
+@click.option(
+    "--state",
+    "states",
+    metavar="STATE.json",
+    type=FILE,
+    multiple=True,
+    help="A file with the program's state. Repeat it to compare states.",
+)
+@click.option(
+    "--model",
+    "models",
+    metavar="NAME",
+    multiple=True,
+    help="Send the program's chat requests to this mesh model. Repeat it to compare models.",
+)
+@click.option("--limit", metavar="N", type=click.IntRange(1), help="Use only the first N examples.")
+@click.option("--pin-variables", is_flag=True, help="Keep the shared variables as they are at the start.")
+@click.option(
+    "--cache/--no-cache",
+    default=None,
+    help="Whether cached model responses may be used. By default they are, except in repeats and comparisons.",
+)
 @click.option(
     "--keep/--no-keep",
     default=None,
@@ -92,9 +117,11 @@ EXIT_UNDER = 3
 def evaluate(
     program: str,
     data: tuple[str, ...],
-    metric: str,
+    metrics: tuple[str, ...],
     columns: tuple[str, ...],
-    state: Path | None,
+    states: tuple[Path, ...],
+    models: tuple[str, ...],
+    cache: bool | None,
     keep: bool | None,
     budget: float | None,
     resume: str | None,
@@ -113,61 +140,91 @@ def evaluate(
 ) -> None:
     """Evaluate a program over examples and show the score.
 
-    DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV or Parquet, optionally compressed. - is standard input.
+    DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV, Excel or Parquet; - is standard input.
     """
     from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
     from meshnode.cli.file_options import config_files
     from meshnode.cli.output_files import check_outputs
-    from meshnode.cli.run_rows import warn_of_infrastructure_failures
+    from meshnode.cli.run_rows import print_warnings
     from meshnode.cli.temporary_node import temporary_node_config
 
+    variants = variants_of(models, states, name)
+    is_single = repeat == 1 and len(variants) == 1
     given = request_options(
-        metric, state, node=node, in_process=bool(app or seed), budget=budget, resume=resume, **flags
+        metrics[0] if len(metrics) == 1 else list(metrics),
+        None,
+        node=node,
+        in_process=bool(app or seed),
+        budget=budget,
+        resume=resume,
+        cache=is_single if cache is None else cache,
+        **flags,
     )
     attached = {"--resume": resume, "--out": out, "--junit": junit, "--fail-under": fail_under}
-    check_detach(detach, name, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
-    found = precheck_files(data, columns, metric)
-    if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
-        what = "needs data that can be read again, and excludes --resume, --out and --junit"
-        raise click.BadParameter(what, param_hint="--repeat")
+    check_detach(detach, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
+    found = precheck_files(data, columns, metrics[0], flags["limit"])
+    if not is_single and (found.total is None or resume is not None or out is not None or junit is not None):
+        what = "several runs need data that can be read again, and exclude --resume, --out and --junit"
+        raise click.BadParameter(what, param_hint="--repeat" if repeat > 1 else "--model or --state")
     if found.total is not None:
         given["total"] = found.total
     config = temporary_node_config(app, seed, key_file) if app or seed else None
-    check_outputs({"--out": out, "--junit": junit}, [*found.paths, state, key_file, *config_files(config)])
+    check_outputs({"--out": out, "--junit": junit}, [*found.paths, *states, key_file, *config_files(config)])
+    if len(models) > 1 and config is None:
+        check_models(models, node)
     reserve_stdout()
     if detach:
         with found.in_use():
-            submit_detached(program, found.examples, given, name=name, node=node, config=config, as_json=as_json)
+            _submit(program, found.examples, [given | one for one in variants.values()], node, config, as_json=as_json)
         return
-    results: list[dict[str, Any]] = []
+    labelled: list[tuple[str, dict[str, Any]]] = []
     again = found.examples if found.total is not None else None
-    for number in range(repeat):
-        with found.in_use(), EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and repeat == 1) as rows:
-            if config is not None:
-                results.append(evaluate_in_process(program, found.examples, given, config, keep, rows.take))
-            else:
-                results.append(evaluate_on_node(program, found.examples, given, node, keep, rows.take))
-            if repeat == 1:
-                show_run_id = keep or resume is not None
-                try:
-                    rows.commit(all_failed=results[0]["examples"] == results[0].get("failed", 0))
-                finally:  # a file that cannot be written must not lose the score
-                    print_result(results[0], rows, as_json=as_json, hide=() if show_run_id else ("run",))
-            elif not as_json:
-                print_line(f"{number + 1:>4}  {results[-1]['score']:.2f}")
-    for result in results:
-        warn_of_infrastructure_failures(result)
-        if "save_error" in result:
-            print_status(f"warning: {result['save_error']}")
-    if repeat > 1:
+    with found.in_use(), ExitStack() as finally_print:
+        for (label, variant), number in product(variants.items(), range(repeat)):
+            with EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and is_single) as rows:
+                if config is not None:
+                    result = evaluate_in_process(program, found.examples, given | variant, config, keep, rows.take)
+                else:
+                    result = evaluate_on_node(program, found.examples, given | variant, node, keep, rows.take)
+                labelled.append((label, result))
+                if is_single:
+                    try:
+                        rows.commit(all_failed=result["examples"] == result.get("failed", 0))
+                    finally:  # a file that cannot be written must not lose the score
+                        print_result(result, rows, as_json=as_json)
+                elif len(variants) == 1 and not as_json:
+                    print_line(f"{number + 1:>4}  {result['score']:.2f}")
+                elif len(variants) > 1 and len(labelled) == 1:  # a later failure must not lose this result
+                    finally_print.callback(print_variants, labelled, as_json=as_json)
+    results = [result for _, result in labelled]
+    for label, result in labelled:
+        print_warnings(result, f"{label}: " if len(variants) > 1 else "")
+    if repeat > 1 and len(variants) == 1:
         _print_repeats(results, as_json=as_json)
     # the budget may have blocked all of them
     has_run = any(result["examples"] > result.get("failed", 0) for result in results)
     if budget is not None and has_run and not any("spent" in result for result in results):
         print_status("--budget had no effect: no mesh model was called, and other models are not counted")
-    exit_by_score(results, fail_under)
+    for label in variants:
+        exit_by_score([result for own, result in labelled if own == label], fail_under)
+
+
+def _submit(
+    program: str,
+    examples: Iterable[Mapping[str, Any]],
+    variants: list[dict[str, Any]],
+    node: str | None,
+    config: Config | None,
+    *,
+    as_json: bool,
+) -> None:
+    if as_json and len(variants) > 1:
+        print_json({"runs": [submit(program, examples, options, node=node, config=config) for options in variants]})
+        return
+    for options in variants:
+        submit_detached(program, examples, options, name=options.get("name"), node=node, config=config, as_json=as_json)
 
 
 def exit_by_score(results: list[dict[str, Any]], fail_under: float | None) -> None:
@@ -181,7 +238,7 @@ def exit_by_score(results: list[dict[str, Any]], fail_under: float | None) -> No
 
 
 def request_options(
-    metric: str,
+    metric: str | list[str],
     state: Path | None,
     *,
     node: str | None,
@@ -189,6 +246,7 @@ def request_options(
     distributed: str,
     budget: float | None,
     resume: str | None,
+    cache: bool | None,
     **flags: Any,
 ) -> dict[str, Any]:
     """Validate the flags that `eval` and `run` share, and return them as options of POST /evaluate."""
@@ -202,7 +260,7 @@ def request_options(
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     if flags["retry_failed"] and resume is None:
         raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
-    shared = EvaluationOptions(distributed=mode, budget=budget, **flags)
+    shared = EvaluationOptions(distributed=mode, budget=budget, cache=cache is not False, **flags)
     options = {"metric": metric, "run": resume, **shared.overrides()}
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if state is not None:
@@ -210,12 +268,15 @@ def request_options(
     return given
 
 
-def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool, hide: tuple[str, ...]) -> None:
-    """Print a result. `hide` lists JSON keys to omit, for compatibility with release 0.1.0."""
+def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool) -> None:
+    """Print a result. In JSON, "run" is null if the run was not stored."""
+    from meshnode.evaluation.results import STATISTICS
+
     if not as_json:
         _print(result, rows.worst(), rows.predicted)
         return
-    summary = {name: value for name, value in result.items() if name not in ("page", *hide)}
+    summary = {name: value for name, value in result.items() if name not in ("page", *STATISTICS)}
+    summary.setdefault("run", None)
     if rows.count:
         print_json_object(summary, "results", rows.all())
     else:
@@ -234,7 +295,7 @@ def _print_repeats(results: list[dict[str, Any]], *, as_json: bool) -> None:
 
 
 def _print(result: dict[str, Any], worst: list[StoredRow], predicted: list[str]) -> None:
-    from meshnode.cli.run_rows import format_failed, format_spend, print_rows
+    from meshnode.cli.run_rows import format_failed, format_spend, print_rows, score_pairs
 
     examples = result["examples"]
     rate = examples / result["seconds"] if result["seconds"] else 0.0
@@ -245,14 +306,14 @@ def _print(result: dict[str, Any], worst: list[StoredRow], predicted: list[str])
     )
     print_pairs(
         {
-            "score": f"{result['score']:.2f}",
+            **score_pairs(result),
             "examples": examples,
             "failed": format_failed(result),
             "retries": result["retries"],
             "time": f"{result['seconds']:.2f} s ({rate:.1f} examples/s)",
             "mode": result["mode"],
             **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
-            **{name: result[name] for name in ("run", "page") if result.get(name)},
+            **{name: result[name] for name in ("run", "name", "page") if result.get(name)},
         }
     )
     if versions := result.get("versions"):

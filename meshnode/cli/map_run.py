@@ -15,7 +15,7 @@ from meshnode.cli.evaluate import EXIT_FAILED, evaluate, request_options
 from meshnode.cli.file_options import FILE
 from meshnode.cli.output import print_json, print_pairs, print_status, reserve_stdout
 
-_EVAL_ONLY = ("program", "data", "metric", "out", "junit", "fail_under", "repeat")
+_EVAL_ONLY = ("program", "data", "metrics", "states", "models", "out", "junit", "fail_under", "repeat")
 
 _FOR_ONE_INPUT = ("program", "inputs", "state", "task_timeout_s", "app", "seed", "key_file", "node", "as_json")
 
@@ -25,6 +25,8 @@ _FOR_ONE_INPUT = ("program", "inputs", "state", "task_timeout_s", "app", "seed",
 @click.argument("data", metavar="[DATA…]", nargs=-1)
 @click.option("--input", "inputs", metavar="JSON", help="Run once on this JSON object, or - for standard input.")
 @click.option("--out", metavar="FILE", type=FILE, help="Write inputs and outputs to a .csv, .jsonl or .parquet file.")
+@click.option("--state", metavar="STATE.json", type=FILE, help="A file with the program's state.")
+@click.option("--model", metavar="NAME", help="Send the program's chat requests to this mesh model.")
 def run(
     program: str,
     data: tuple[str, ...],
@@ -66,13 +68,13 @@ def run(
         return
     if not data:
         raise click.UsageError("give a file of inputs, or one input with --input JSON")
-    check_detach(detach, name, {"--resume": flags["resume"], "--no-keep": keep is False or None})
+    check_detach(detach, {"--resume": flags["resume"], "--no-keep": keep is False or None})
     if out is not None:
         table_format(out)
     elif not detach:
         raise click.UsageError("specify where to write the rows, for example --out labelled.csv")
-    options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), **flags)
-    dataset = precheck_files(data, columns, NO_METRIC)
+    options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), name=name, **flags)
+    dataset = precheck_files(data, columns, NO_METRIC, flags["limit"])
     options["total"] = dataset.total
     config = temporary_node_config(app, seed, key_file) if app or seed else None
     check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])
@@ -129,10 +131,11 @@ def _check_single_input() -> None:
 
 def report(result: dict[str, Any], first_error: str | None, *, as_json: bool, quiet: bool) -> None:
     """Print the summary and warnings of a finished run."""
-    from meshnode.cli.run_rows import format_failed, format_spend, warn_of_infrastructure_failures
+    from meshnode.cli.run_rows import format_failed, format_spend, print_warnings
+    from meshnode.evaluation.results import STATISTICS
 
     if as_json:
-        print_json({name: value for name, value in result.items() if name not in ("score", "page")})
+        print_json({name: value for name, value in result.items() if name not in ("score", "page", *STATISTICS)})
     elif not quiet:
         print_pairs(
             {
@@ -145,6 +148,4 @@ def report(result: dict[str, Any], first_error: str | None, *, as_json: bool, qu
         )
     if first_error is not None:
         print_status(f"warning: {result['failed']} of {result['examples']} rows failed; {first_error[:300]}")
-    warn_of_infrastructure_failures(result)
-    if "save_error" in result:
-        print_status(f"warning: {result['save_error']}")
+    print_warnings(result)

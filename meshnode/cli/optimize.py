@@ -135,7 +135,9 @@ def optimize(
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     if (budget_usd := settings["budget_usd"]) is not None and not 0 < budget_usd < float("inf"):
         raise click.BadParameter(f"expected dollars above 0, got {budget_usd}", param_hint="--budget-usd")
-    check_detach(detach, name, {"--resume": settings["run"], "--out": out, "--runs": url})
+    if name is not None and not detach:
+        raise click.BadParameter("names a detached optimisation; add --detach", param_hint="--name")
+    check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url})
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None
     settings |= {

@@ -54,6 +54,7 @@ def wait(
     from meshnode.cli import evaluate, map_run, optimize_report
     from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.run_rows import print_warnings
     from meshnode.evaluation.options import NO_METRIC
 
     found = get(node, _path(run))
@@ -70,7 +71,8 @@ def wait(
             if found["metric"] == NO_METRIC:
                 map_run.report(result, None, as_json=as_json, quiet=False)
             elif is_evaluation:
-                evaluate.print_result(result, rows, as_json=as_json, hide=())
+                evaluate.print_result(result, rows, as_json=as_json)
+                print_warnings(result)
             else:
                 optimize_report.report(result, out, as_json=as_json)
     evaluate.exit_by_score([result], fail_under)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.output import CELL, print_json_list, print_line, print_pairs, print_status, print_table
+from meshnode.cli.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.text.money import dollars
+from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
@@ -40,14 +41,15 @@ def print_rows(
         inputs, wanted, came = split(row.example, row.prediction, predicted or (ANSWER,))
         output = error_line(row) or line_of(came, CELL)
         score = f"{row.score:g}" if scored else None
-        table.append((row.index, score, line_of(inputs, CELL), line_of(wanted, CELL), output, row.node))
+        notes = line_of(" ".join(filter(None, ("[truncated]" * row.truncated, row.feedback))), CELL)
+        table.append((row.index, score, line_of(inputs, CELL), line_of(wanted, CELL), output, notes, row.node))
     if not table:
         print_status(none)
         return
-    columns: tuple[str, ...] = ("#row", "#score", "input", "wanted", "output", "node")
-    if not any(node for *_, node in table):  # streamed rows do not name their node
-        columns, table = columns[:-1], [row[:-1] for row in table]
-    print_table(columns, table)
+    columns = ("#row", "#score", "input", "wanted", "output", "feedback", "node")
+    # Streamed rows do not name their node.
+    shown = [at for at, name in enumerate(columns) if name not in ("feedback", "node") or any(row[at] for row in table)]
+    print_table([columns[at] for at in shown], ([row[at] for at in shown] for row in table))
 
 
 def _row_json(row: StoredRow) -> dict[str, Any]:
@@ -65,6 +67,10 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
         return
     found = before.compare(after)
     apart = {f"{what}s": f"{first}, then {second}" for what, (first, second) in found.apart.items()}
+    apart |= {what: f"{brief(first)}, then {brief(second)}" for what, (first, second) in found.conditions.items()}
+    for which, changes in zip(("before", "after"), found.mixed, strict=True):
+        if changes:
+            apart[f"{which} is mixed"] = "; ".join(changes)
     scores = {"before": f"{found.before:.2f}  {before.run_id}", "after": f"{found.after:.2f}  {after.run_id}"}
     if "metric" in found.apart or not found.pairs:
         print_pairs({**scores, **apart, "difference": verdict(found)})
@@ -75,11 +81,14 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
             **apart,
             "difference": f"{found.difference:+.2f}  (95 % interval {found.low:+.2f} to {found.high:+.2f})",
             "which is": verdict(found),
+            **({} if found.p_value is None else {"exact test": f"p = {found.p_value:.2g}"}),
             "examples": f"{found.pairs}, {found.better} better, {found.worse} worse",
         }
     )
     if unpaired := found.only_first + found.only_second:
         print_line(f"{unpaired} examples are in one of the runs only and were left out")
+    if found.duplicates:
+        print_line(f"{found.duplicates} rows repeat an earlier example, and add no evidence")
     if found.infrastructure_failed:
         print_line(
             f"{found.infrastructure_failed} examples had infrastructure failures and were left out; {RETRY_HINT}"
@@ -131,11 +140,30 @@ def format_failed(result: Mapping[str, Any]) -> str:
     return str(result["failed"]) + (f" ({count} infrastructure, {result['failed'] - count} program)" if count else "")
 
 
-def warn_of_infrastructure_failures(result: Mapping[str, Any]) -> None:
-    """Print a warning if an outage affected a result."""
+def format_interval(result: Mapping[str, Any]) -> str | None:
+    """Format a result's confidence interval, if it has one."""
+    return "{:.2f} to {:.2f}".format(*result["interval"]) if result.get("interval") else None
+
+
+def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:
+    """Return a result's scores, interval and number of truncated rows for `print_pairs`."""
+    pairs: dict[str, object] = {
+        "score": f"{result['score']:.2f}",
+        "95 % interval": format_interval(result),
+        **{f"score {name}": f"{score:.2f}" for name, score in result.get("scores", {}).items()},
+        "truncated": result.get("truncated"),
+    }
+    return {name: value for name, value in pairs.items() if value}
+
+
+def print_warnings(result: Mapping[str, Any], prefix: str = "") -> None:
+    """Print the reasons to distrust a result: outages, changed conditions, truncation and a failed save."""
+    warnings = measurement_warnings(result)
     if count := result.get("infrastructure_failed"):
         hint = RETRY_HINT.replace("RUN", result["run"]) if "run" in result else "try --wait-out-outages"
-        print_status(f"warning: {count} rows failed because of a server or the network, not the program; {hint}")
+        warnings.append(f"{count} rows failed because of a server or the network, not the program; {hint}")
+    for warning in filter(None, [*warnings, result.get("save_error")]):
+        print_status(f"warning: {prefix}{warning}")
 
 
 def format_spend(spent: Mapping[str, Any]) -> str:

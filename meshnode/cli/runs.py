@@ -15,7 +15,8 @@ from meshnode.cli import run_control
 from meshnode.cli.file_options import FILE
 from meshnode.cli.optimize_report import print_trials
 from meshnode.cli.options import json_option
-from meshnode.cli.output import print_json, print_pairs, print_status, print_table, print_text
+from meshnode.cli.output import brief, print_json, print_pairs, print_status, print_table, print_text
+from meshnode.cli.rescore import rescore
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
@@ -39,7 +40,7 @@ def runs() -> None:
     """Inspect stored evaluations and optimisations."""
 
 
-for _command in run_control.COMMANDS:
+for _command in (*run_control.COMMANDS, rescore):
     runs.add_command(_command)
 
 
@@ -58,9 +59,10 @@ def list_runs(limit: int, url: str | None, node: str | None, as_json: bool) -> N
         print_json([_plain(run) for run in found])
     elif found:
         columns = ("run", "kind", "program", "state", "#score", "began")
+        labels = [name for name in ("name", "model") if any(name in run.settings for run in found)]
+        rows = ((run.run_id, run.kind, run.program, run_status(run), _score(run), _when(run.created)) for run in found)
         print_table(
-            columns,
-            ((run.run_id, run.kind, run.program, run_status(run), _score(run), _when(run.created)) for run in found),
+            (*columns, *labels), ((*row, *map(run.settings.get, labels)) for row, run in zip(rows, found, strict=True))
         )
         if (interrupted := next(filter(resume_hint, found), None)) is not None:
             print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
@@ -87,7 +89,7 @@ def show(
 ) -> None:
     """Show one run: settings, trials, and the score over time.
 
-    RUN is an id, or `last` (the default) for the newest run.
+    RUN is an id, a name, or `last` (the default) for the newest run.
     """
     from meshnode.evaluation.store.run_liveness import resume_hint
     from meshnode.runs import load
@@ -107,14 +109,16 @@ def show(
             )
             return
         found = stored.run
-        trials = _trials(stored)
+        trials, conditions = _trials(stored), stored.conditions
         models = [_usage_summary(use) for use in stored.models()]
         if as_json:
             history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in stored.history()]
-            print_json({**_plain(found), "trials": trials, "models": models, "history": history})
+            print_json(
+                {**_plain(found), "trials": trials, "models": models, "conditions": conditions, "history": history}
+            )
             return
         curve, unit = _curve(stored)
-    _print(found, trials, models, curve, unit)
+    _print(found, conditions, trials, models, curve, unit)
     if (how := resume_hint(found)) is not None:
         print_status(f"to resume this run, {how}")
 
@@ -230,24 +234,31 @@ def _usage_summary(use: Use) -> dict[str, Any]:
 
 def _print(
     run: Run,
+    conditions: dict[str, Any],
     trials: list[dict[str, Any]],
     models: list[dict[str, Any]],
     curve: list[tuple[float, float]],
     unit: str,
 ) -> None:
     from meshnode.cli.plot import plot
-    from meshnode.cli.run_rows import format_spend
+    from meshnode.cli.run_rows import format_spend, score_pairs
+    from meshnode.evaluation.conditions import labelled, mixed
+    from meshnode.evaluation.pinning import PINNED
     from meshnode.evaluation.store.pruning import AUTOSAVED
     from meshnode.evaluation.store.run_liveness import MESH_STATUS, run_status
     from meshnode.evaluation.store.runs import MESH
 
     hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
     summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
-    shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list)}
+    shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list | None)}
+    if "score" in summary:
+        shown |= {name: value for name, value in score_pairs(summary).items() if name != "score"}
+    if latency := summary.get("latency_s"):
+        shown["latency"] = f"median {latency['median']:g} s, p95 {latency['p95']:g} s"
     settings = {
         "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
         for name, value in run.settings.items()
-        if name not in (AUTOSAVED, MESH) and value not in (None, {}, []) and not isinstance(value, list)
+        if name not in (AUTOSAVED, MESH, PINNED) and value not in (None, {}, []) and not isinstance(value, list)
     }
     print_pairs(
         {
@@ -257,6 +268,9 @@ def _print(
             "state": run_status(run),
             "began": _when(run.created),
             **settings,
+            **({"variables": "pinned"} if PINNED in run.settings else {}),
+            **{label: brief(text) for label, text in labelled(conditions).items()},
+            **({"mixed": "; ".join(changes)} if (changes := mixed(conditions)) else {}),
             **shown,
             **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }

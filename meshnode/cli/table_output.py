@@ -53,6 +53,8 @@ class TableOutput:
     def add(self, row: StoredRow) -> None:
         """Append a row."""
         outcome: dict[str, Any] = {"score": row.score} if self._scored else {}
+        outcome |= {f"score.{name}": score for name, score in row.scores.items()}
+        outcome |= {name: value for name in ("feedback", "truncated") if (value := getattr(row, name))}
         if row.error is not None:
             outcome["error"] = error_line(row)
         groups = {INPUT: _as_fields(INPUT, row.example), OUTPUT: _as_fields(OUTPUT, row.prediction), RUN: outcome}

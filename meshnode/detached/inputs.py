@@ -42,11 +42,11 @@ def decode_options(part: Part) -> dict[str, Any]:
     return options
 
 
-async def encode_examples(examples: Examples) -> AsyncIterator[tuple[Part, int]]:
+async def encode_examples(examples: Examples, limit: int | None = None) -> AsyncIterator[tuple[Part, int]]:
     """Yield chunks, each with the number of examples so far. Raises InvalidInput or TooLarge."""
     chunk: list[bytes] = []
     number, count, size, flushed = OPTIONS + 1, 0, 0, 0
-    async for batch in batches(examples):
+    async for batch in batches(examples, limit):
         for example in batch:
             chunk.append(_pack_item(dict(as_mapping(example, count)), f"example {count}"))
             count, size = count + 1, size + len(chunk[-1])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -22,31 +21,44 @@ from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.journal import user_at_host
-from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_options, check_program_and_metric
+from meshnode.evaluation.metric_results import as_list
+from meshnode.evaluation.options import (
+    EVALUATE,
+    OPTIMIZE,
+    check_metrics,
+    check_options,
+    check_program_and_metric,
+    is_run_name,
+)
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
 from meshnode.evaluation.state_loading import state_as_json, state_as_object
 from meshnode.evaluation.store.copies import Delta, fence_of
-from meshnode.evaluation.store.runs import LAST, Checkpoint, Run, new_run
+from meshnode.evaluation.store.runs import Checkpoint, Run, new_run
 from meshnode.mesh import Mesh
 from meshnode.optimisation.state_precheck import BuildOnly
 
 BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
 ABORT_S = 10.0
-_NAME = re.compile(r"\w[\w.-]{0,63}")
 _ATTACHED_ONLY = ("run", "runs", "keep", "keep_results", "on_row", "on_progress", "on_run", "local", "retry_failed")
 
 
 class _Validated(InvalidInput):
     """Ends a dry run at the point where the engine would create the run."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, checkpoints: list[Checkpoint]) -> None:
         super().__init__("dry run")
-        self.run = run
+        self.run, self.checkpoints = run, checkpoints
 
 
 class _DryRunStore:
     def create_run(self, program: str, *, kind: str = EVALUATION, settings: Mapping[str, Any], run_id: str = "") -> Run:
-        raise _Validated(new_run(program, kind, settings, run_id))
+        self._run = new_run(program, kind, settings, run_id)
+        if kind != EVALUATION or settings["state"] is None:
+            raise _Validated(self._run, [])
+        return self._run
+
+    def checkpoint(self, _run_id: str, step: int, state: bytes) -> None:
+        raise _Validated(self._run, [Checkpoint(step, state)])
 
 
 class Submitter:
@@ -61,7 +73,7 @@ class Submitter:
         self, kind: str, program: str, examples: Examples, options: dict[str, Any], *, name: str | None, by: str | None
     ) -> str:
         """Return the run's id once its inputs and record are durable."""
-        if name is not None and (not isinstance(name, str) or not _NAME.fullmatch(name) or name == LAST):
+        if name is not None and not is_run_name(name):
             raise InvalidInput(f"{name!r} cannot name a run; use 1 to 64 letters, digits, '.', '_' or '-', not 'last'")
         options = await _portable(kind, program, options)
         budget = options.pop("budget", None) if kind == EVALUATION else None
@@ -72,22 +84,21 @@ class Submitter:
         await self._check_program(program, options)
         if kind != EVALUATION:  # validated and hashed in the form that the owner will read
             examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
-        run = await self._dry_run(kind, program, examples, inputs.decode_options(stored))
+        run, states = await self._dry_run(kind, program, examples, inputs.decode_options(stored))
         run.settings.update(detached=True, mesh=self._engine.mesh_id, by=by or user_at_host())
         if name is not None:
             run.settings["name"] = name
-        states = [Checkpoint(0, options["state"])] if "state" in options else []
         copies = await self._choose_copies()
         is_proposed = False
         try:
             await self._upload(run.run_id, copies, Delta(run, creates=True, parts=[stored], checkpoints=states))
             total = 0
-            async for part, count in inputs.encode_examples(examples):
+            async for part, count in inputs.encode_examples(examples, options.get("limit")):
                 await self._upload(run.run_id, copies, Delta(parts=[part]))
                 total = count
             total = total if kind == EVALUATION else run.settings["budget"]
             created_ms = int(run.created * 1000)
-            spec = RunSpec(kind, program, options["metric"], total, name or "", created_ms, run.settings["by"])
+            spec = RunSpec(kind, program, run.settings["metric"], total, name or "", created_ms, run.settings["by"])
             is_proposed = True
             await self._mesh.state.propose(CreateRun(run.run_id, spec, copies, budget))
         except BaseException as error:
@@ -132,13 +143,15 @@ class Submitter:
             async with asyncio.timeout(BUILD_S):
                 await BuildOnly(self._mesh, program, [{}], settings).run()
 
-    async def _dry_run(self, kind: str, program: str, examples: Examples, options: dict[str, Any]) -> Run:
-        """Apply the engine's own validation, and return the run that it would have created."""
+    async def _dry_run(
+        self, kind: str, program: str, examples: Examples, options: dict[str, Any]
+    ) -> tuple[Run, list[Checkpoint]]:
+        """Apply the engine's own validation, and return the run and state that it would have stored."""
         start = self._engine.evaluate if kind == EVALUATION else self._engine.optimize
         try:
             await start(program, [{}] if kind == EVALUATION else examples, runs=_DryRunStore(), **options)
         except _Validated as validated:
-            return validated.run
+            return validated.run, validated.checkpoints
         raise AssertionError("the engine creates its run before it starts")
 
     async def _choose_copies(self) -> tuple[Copy, ...]:
@@ -167,8 +180,8 @@ class Submitter:
 async def _portable(kind: str, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options in a form that does not depend on this process. Raises InvalidInput."""
     options = {"metric": "exact", **{name: value for name, value in given.items() if value is not None}}
-    check_program_and_metric(program, options["metric"])
-    if not isinstance(options["metric"], str):
+    (check_metrics if kind == EVALUATION else check_program_and_metric)(program, options["metric"])
+    if not all(isinstance(metric, str) for metric in as_list(options["metric"])):
         raise InvalidInput("this metric exists only in this process; declare it with @app.metric and give its name")
     for name in options:
         if name in _ATTACHED_ONLY or (kind == EVALUATION and name not in (*EVALUATE, "metric", "state")):
@@ -177,6 +190,8 @@ async def _portable(kind: str, program: str, given: Mapping[str, Any]) -> dict[s
     if options.get("distributed") is False:
         raise InvalidInput("a detached run can move between nodes, so distributed cannot be false; leave it out")
     options.pop("total", None)
+    if kind == EVALUATION:
+        options["pin_variables"] = True
     if "state" in options:
         options["state"] = state_as_json(options["state"])
     if "base" in options:

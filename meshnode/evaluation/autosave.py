@@ -7,12 +7,12 @@ Rows count immediately and are written in the background. A failing store is ret
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
 from meshnode.evaluation.journal import REFUSED, RunJournal, start_run, user_at_host
-from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.metric_results import Metrics
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store.buffered_writer import Autosave
 from meshnode.evaluation.store.pruning import AUTOSAVED
@@ -87,12 +87,14 @@ async def autosaving() -> AsyncIterator[Autosave]:
 
 @asynccontextmanager
 async def autosave_journal(
-    program: str, *, metric: str | Metric, state: bytes | None
+    program: str, *, metric: Metrics, state: bytes | None, more: Mapping[str, Any]
 ) -> AsyncIterator[AutosaveJournal]:
     """Open an autosave journal in the user's default run store."""
     async with autosaving() as store:
         run_journal = await asyncio.to_thread(
-            lambda: start_run(store, program, metric=metric, state=state, more=autosave_settings(), every_s=EVERY_S)
+            lambda: start_run(
+                store, program, metric=metric, state=state, more={**more, **autosave_settings()}, every_s=EVERY_S
+            )
         )
         try:
             yield AutosaveJournal(run_journal, store)

@@ -33,6 +33,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     low, high: the 95% confidence interval of the difference.
     beyond_chance: whether the difference is significant at that level. p_value: set if the test was exact.
     duplicates: pairs that repeat an earlier example. They count in the scores, but add no evidence.
+    conditions: both values of each variable, model setting, app version or data digest that differs.
+    mixed: for each run, the conditions that changed while it ran.
     changed: the pairs whose scores differ, worst first.
     apart: both values of "program" or "metric" if they differ. Scores of different metrics are not comparable.
     infrastructure_failed: pairs that were left out, because a server or the network failed in either run.
@@ -55,6 +57,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     infrastructure_failed: int = 0
     p_value: float | None = None
     duplicates: int = 0
+    conditions: dict[str, tuple[str, str]] = {}
+    mixed: tuple[list[str], list[str]] = msgspec.field(default_factory=lambda: ([], []))
 
 
 def compare(

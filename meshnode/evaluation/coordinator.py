@@ -9,7 +9,6 @@ because reading stops one window ahead of the oldest unfinished example.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -27,12 +26,15 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
+from meshnode.evaluation.autosave import autosave_journal
 from meshnode.evaluation.budget import SERVER_FAILING, report_wait_reasons, spent_on, used_up, within_budget
-from meshnode.evaluation.dataset import Examples, as_mapping, batches, size_of
-from meshnode.evaluation.journal import Journal, open_journal
-from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.conditions import UNRECORDED, facts_of, measurement_warnings
+from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
+from meshnode.evaluation.journal import PROMOTION, Journal, RunJournal, open_journal
+from meshnode.evaluation.metric_results import Metrics
 from meshnode.evaluation.options import NO_METRIC, EvaluationOptions
 from meshnode.evaluation.outages import OutageRetries
+from meshnode.evaluation.pinning import PINNED, Pins, require_model
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
@@ -42,9 +44,10 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_timeout_s
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scoring import Scorer
-from meshnode.evaluation.store.runs import Runs
+from meshnode.evaluation.store.runs import NAME, Runs
 from meshnode.evaluation.stored_row import RowMetadata
 from meshnode.mesh import Mesh
+from meshnode.programs.tasks.observation import TaskOptions
 
 log = structlog.get_logger("meshnode.evaluation")
 
@@ -63,7 +66,8 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     """The shared evaluation options, plus those that only in-process callers can set.
 
     metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool` that
-        this process computes in threads.
+        this process computes in threads. In a list of them, the first gives the score.
+    pinned: the values of the shared variables, if they are pinned.
     state: the program's state as JSON.
     tags: only nodes that carry all of them are used.
     keep_results: False leaves the result without rows, so that any number of examples fits into memory.
@@ -73,8 +77,9 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     pace: awaited before each send, retries included.
     """
 
-    metric: str | Metric = "exact"
+    metric: Metrics = "exact"
     state: bytes | None = None
+    pinned: Mapping[str, Any] | None = None
     tags: Mapping[str, str] = msgspec.field(default_factory=dict)
     task_timeout_s: float = 120.0
     keep_results: bool = True
@@ -91,7 +96,7 @@ async def evaluate(
     program: str,
     examples: Examples,
     *,
-    metric: str | Metric = "exact",
+    metric: Metrics = "exact",
     state: bytes | None = None,
     tags: Mapping[str, str] | None = None,
     keep_results: bool = True,
@@ -100,6 +105,8 @@ async def evaluate(
     on_row: Callable[[Row], None] | None = None,
     run: Journal | str | None = None,
     runs: Runs | str | None = None,
+    autosave: bool = False,
+    pins: Pins | None = None,
     **options: Any,
 ) -> EvaluationResult:
     """Evaluate a program over all examples. The result has the rows in input order.
@@ -111,6 +118,8 @@ async def evaluate(
         the event loop and must not block.
     runs: a run store or its URL (see `store.open_runs`), in which to save this evaluation.
     run: the id of a run to resume there, or a custom journal. Finished examples are not repeated.
+    autosave: without `run` and `runs`, save it in the user's store. pins: the source of pinned variables, and
+        of the promoted state, which applies if `state` is None.
 
     Cancellation also cancels tasks in flight; use `Evaluation` to get partial results.
 
@@ -123,9 +132,26 @@ async def evaluate(
         raise InvalidInput("retry_failed needs the run whose rows failed; pass run=RUN")
     if settings.same_app:
         require_single_version(mesh.members(), program)
+    if settings.model is not None and run is None:
+        await require_model(mesh, settings.model)
+    pinned = await pins.variables() if pins and settings.pin_variables and run is None else None
+    given = {NAME: settings.name, "model": settings.model, "limit": settings.limit, PINNED: pinned}
+    if pins and state is None and run is None and not settings.predictions:
+        promotion = await pins.promotion(program)
+        state, given[PROMOTION] = promotion.state, promotion.version or None
+    more = {name: value for name, value in given.items() if value is not None}
     async with AsyncExitStack() as stack:
-        journal = await stack.enter_async_context(open_journal(run, runs, program, metric=metric, state=state))
-        settings = replace_in(settings, run_id=uuid4().hex if journal is None else journal.run_id)
+        if autosave and run is None and runs is None:
+            run = await stack.enter_async_context(autosave_journal(program, metric=metric, state=state, more=more))
+        opening = open_journal(run, runs, program, metric=metric, state=state, more=more)
+        journal = await stack.enter_async_context(opening)
+        if isinstance(journal, RunJournal):  # a resumed run keeps what it started with
+            settings = replace_in(settings, name=journal.run.settings.get(NAME))
+            state, pinned = state or journal.state, journal.run.settings.get(PINNED)
+        if pins and settings.pin_variables and pinned is None:
+            pinned = await pins.variables()
+        run_id = uuid4().hex if journal is None else journal.run_id
+        settings = replace_in(settings, run_id=run_id, state=state, pinned=pinned)
         await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget))
         return await Evaluation(
             mesh, program, examples, settings, local=local, on_progress=on_progress, on_row=on_row, run=journal
@@ -138,6 +164,7 @@ class _PendingExample:
 
     example: Any
     packed: bytes
+    options: TaskOptions | None
     reply: TaskReply | None = None
     prediction: Any = None
     troubles: dict[str, str] = field(default_factory=dict)  # retryable errors, by node
@@ -180,6 +207,14 @@ class Evaluation:
             ask=self._request,
             pace=settings.pace,
         )
+        self._scorer = Scorer(settings.metric, self._finish)
+        if settings.predictions and self._scorer.worker_metric is None:
+            raise InvalidInput("`predictions` needs metrics by name; declare a function with @app.metric")
+        options = TaskOptions(settings.model or "", settings.cache, metrics=self._scorer.further_metrics)
+        needs_options = options != TaskOptions() or settings.predictions or bool(settings.pinned)
+        options = replace_in(options, is_pinned=settings.pinned is not None)
+        self._options = options if settings.run_id or options != TaskOptions() else None
+        self._pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
         self._fleet = NodeTracker(
             mesh,
             program,
@@ -189,11 +224,15 @@ class Evaluation:
             tags=settings.tags,
             local_slots=settings.local_slots,
             wait_for_nodes=settings.wait_out_outages,
+            needs_options=needs_options,
         )
-        self._scorer = Scorer(settings.metric, self._finish)
         self._outages = OutageRetries()
         self._tally = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
         self._total = settings.total if settings.total is not None else size_of(examples)
+        if self._total is not None:
+            self._total = min(self._total, settings.limit or self._total)
+        self._conditions = self._tally.statistics.conditions
+        self._cost_usd: float | None = None
         self._pending: dict[int, _PendingExample] = {}
         self._task_context = TaskContext()
         self._room = asyncio.Event()
@@ -226,6 +265,7 @@ class Evaluation:
             self._scorer.close()
             if self._settings.run_id:
                 self._spent = await spent_on(self._mesh, self._settings.run_id)
+                self._cost_usd = await self._tally.statistics.take_cost_usd(self._spent)
             if self._journal is not None:
                 failed = self._done.done() and not self._done.cancelled() and self._done.exception() is not None
                 await self._journal.close(None if failed else self.result())
@@ -233,6 +273,8 @@ class Evaluation:
         result = self.result()
         for name, why in result.unable.items():
             log.warning(f"{name} can't run {self._program!r}, and got no work: {why}")
+        for warning in measurement_warnings(result.summary()):
+            log.warning(warning)
         if save_error := getattr(self._journal, "save_error", None):
             return replace_in(result, run=None, save_error=save_error)
         return result
@@ -255,32 +297,39 @@ class Evaluation:
             unable=unable,
             run=None if self._journal is None else self._journal.run_id,
         )
-        return replace_in(result, spent=self._spent) if self._spent is not None else result
+        settings = self._settings
+        return replace_in(result, spent=self._spent, cost_usd=self._cost_usd, name=settings.name, model=settings.model)
 
     # -- examples -----------------------------------------------------------------------------------------------------
 
     async def _read(self) -> None:
         earlier = None if self._journal is None else aiter(self._journal.rows())
         finished = None if earlier is None else await anext(earlier, None)
-        async for batch in batches(self._examples):
+        async for batch in batches(self._examples, self._settings.limit):
             for example in batch:
                 index = self._admitted
-                packed = pack(dict(as_mapping(example, index)), name=f"example {index}")
+                fields, options = as_mapping(example, index), self._options
+                if self._settings.predictions:
+                    packed, prediction = packed_pair(fields, index)
+                    options = replace_in(options or TaskOptions(), prediction=prediction)
+                else:
+                    packed = pack(dict(fields), name=f"example {index}")
                 while not self._has_room():
                     self._room.clear()
                     await self._room.wait()
                 self._admitted += 1
                 if earlier is not None and finished is not None and finished[0].index == index:
-                    if finished[1] != _digest(packed):
+                    if finished[1] != digest_of(packed):
                         raise InvalidInput(
                             f"example {index} differs from the one this run evaluated; resume with the same data"
                         )
                     row, finished = finished[0], await anext(earlier, None)
                     if row.error is None or not self._settings.retry_failed:
                         self._tally.resumed += 1
-                        self._accept(row)
+                        self._conditions.add((UNRECORDED,) if row.facts is None else row.facts)
+                        self._accept(row, digest_of(packed))
                         continue
-                self._pending[index] = _PendingExample(example, packed)
+                self._pending[index] = _PendingExample(example, packed, options)
                 self._executor.perform(self._plan.add(index))
         if not self._admitted:
             raise InvalidInput("the data set is empty; give at least one example")
@@ -348,14 +397,16 @@ class Evaluation:
             attempt=send.attempt,
             run_id=settings.run_id,
             accounted=self._keeps_details,
-            **self._task_context.task_fields(),
+            options=self._pending[send.index].options,
+            **self._task_context.task_fields() | self._pinned,
         )
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
         pending = self._pending[send.index]
         self._fleet.wait_reason = None
-        if reply.error is not None and (spent := used_up(reply.error.message)) is not None:
+        errors = [reply.error, *(reply.scores.errors.values() if reply.scores is not None else ())]
+        if spent := next(filter(None, (used_up(error.message) for error in errors if error is not None)), None):
             if self._ending is None:  # all later examples would fail too
                 self._plan.stop()
                 self._ending = self._loop.create_task(self._end_with(spent))
@@ -435,28 +486,35 @@ class Evaluation:
         if self._settings.wait_out_outages and self._outages.defer(row.index, row.error, self._loop.time()):
             return
         pending = self._pending.pop(row.index)
-        written = partial(self._written, row)
+        reply, digest = pending.reply, digest_of(pending.packed)
+        facts = () if reply is None else facts_of(reply, row.node)
+        row = replace_in(
+            row,
+            facts=self._conditions.to_store(facts, has_failed=row.error is not None),
+            truncated=reply is not None and reply.observed is not None and reply.observed.truncated,
+            uses=() if reply is None or reply.account is None else reply.account.uses,
+        )
+        written = partial(self._written, row, digest)
         if self._journal is None:
             written(None)
         elif self._keeps_details:
-            reply = pending.reply
             seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
             details = RowMetadata(example=pending.packed, seconds=seconds, at=time.time(), account=account)
-            self._journal.add(row, _digest(pending.packed), written, details)  # type: ignore[call-arg]  # see above
+            self._journal.add(row, digest, written, details)  # type: ignore[call-arg]  # see above
         else:
-            self._journal.add(row, _digest(pending.packed), written)
+            self._journal.add(row, digest, written)
 
-    def _written(self, row: Row, error: Exception | None) -> None:
+    def _written(self, row: Row, digest: bytes, error: Exception | None) -> None:
         if error is not None:
             self._abort(error)
         elif not self._done.done():
             try:
-                self._accept(row)
+                self._accept(row, digest)
             except Exception as raised:  # by the caller's on_row
                 self._abort(raised)
 
-    def _accept(self, row: Row) -> None:
-        self._tally.accept(row)
+    def _accept(self, row: Row, digest: bytes) -> None:
+        self._tally.accept(row, digest)
         self._room.set()
         self._maybe_done()
 
@@ -471,7 +529,3 @@ class Evaluation:
     def _abort(self, error: BaseException) -> None:
         if not self._done.done():
             self._done.set_exception(error)
-
-
-def _digest(packed: bytes) -> bytes:
-    return hashlib.sha256(packed).digest()[:16]

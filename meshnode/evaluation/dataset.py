@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
+from base64 import b64decode
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping, Sequence, Sized
+from itertools import islice
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets import DataFiles
 from meshnode.evaluation.datasets.columnar import rows_of
@@ -25,18 +29,22 @@ def size_of(examples: Examples) -> int | None:
     return len(examples) if isinstance(examples, Sized) and _files_of(examples) is None else None
 
 
-async def batches(examples: Examples) -> AsyncIterator[Sequence[Any]]:
-    """Yield the examples in order, in small batches. A source that may block is read incrementally in a thread."""
+async def batches(examples: Examples, limit: int | None = None) -> AsyncIterator[Sequence[Any]]:
+    """Yield up to `limit` examples in order, in small batches. A source that may block is read in a thread."""
     if isinstance(examples, AsyncIterable):
+        count = 0
         async for example in examples:
             yield (example,)
+            if (count := count + 1) == limit:
+                break
         return
     rows = _files_of(examples) or rows_of(examples)
     if isinstance(rows, Sequence):
+        rows = rows if limit is None else rows[:limit]
         for start in range(0, len(rows), BATCH):
             yield rows[start : start + BATCH]
     else:
-        source = _iterate(rows)
+        source = islice(_iterate(rows), limit)
         while batch := await asyncio.to_thread(_take, source):
             yield batch
 
@@ -90,3 +98,19 @@ def fields_of(example: Any) -> Mapping[str, Any] | None:
         return example
     to_dict = getattr(example, "toDict", None)
     return to_dict() if callable(to_dict) else None
+
+
+def packed_pair(given: Mapping[str, Any], index: int) -> tuple[bytes, bytes]:
+    """Return the example and the prediction of an input to score: objects, or their packed form in base64."""
+    try:
+        example, prediction = (
+            b64decode(one) if isinstance(one, str) else pack({**one}) for one in (given["example"], given["prediction"])
+        )
+    except (KeyError, TypeError, ValueError):
+        raise InvalidInput(f"example {index}: with `predictions`, give the objects example and prediction") from None
+    return example, prediction
+
+
+def digest_of(packed: bytes) -> bytes:
+    """Return the digest by which runs recognize a packed example."""
+    return hashlib.sha256(packed).digest()[:16]

@@ -16,9 +16,10 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from channels.text import readable
 from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import AppError, InvalidInput, TooLarge, UnknownMethod
-from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.metric_results import Metrics, as_list
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
@@ -28,6 +29,8 @@ from meshnode.evaluation.stored_row import RowMetadata, to_finished, to_row
 T = TypeVar("T")
 
 KIND = "evaluation"
+METRICS = "metrics"  # the setting that lists the metrics, if there are several
+PROMOTION = "promotion"  # the setting that holds the promoted version, if the run was given no state
 PAGE = 500
 SPAN = 1 << 32  # maximum rows per evaluation
 
@@ -66,6 +69,7 @@ class RunJournal:
     end: called with the result instead of ending the run.
     every_s: how long to batch rows before writing.
     before: the run before it was resumed; restored if resuming fails without adding a row.
+    state: the program state of a resumed run.
     """
 
     keeps_details = True
@@ -79,7 +83,9 @@ class RunJournal:
         end: Callable[[EvaluationResult | None], None] | None = None,
         every_s: float = 0.0,
         before: Run | None = None,
+        state: bytes | None = None,
     ) -> None:
+        self.state = state
         self.run = run
         self.run_id = run.run_id
         self._runs = runs
@@ -156,8 +162,7 @@ class RunJournal:
             state, previous = ("failed", None) if self._before is None else (self._before.state, self._before.summary)
             self._runs.end_run(self.run_id, state, previous)
             return
-        summary = {key: value for key, value in result.to_json().items() if key != "results"}
-        self._runs.end_run(self.run_id, "done" if result.complete else "stopped", summary)
+        self._runs.end_run(self.run_id, "done" if result.complete else "stopped", result.summary())
         if result.complete:
             self._runs.append_metric(self.run_id, "score", result.score, step=result.examples)
 
@@ -169,7 +174,7 @@ def start_run(
     runs: RunWriter,
     program: str,
     *,
-    metric: str | Metric,
+    metric: Metrics,
     state: bytes | None = None,
     run_id: str = "",
     more: Mapping[str, Any] | None = None,
@@ -180,7 +185,7 @@ def start_run(
     Blocks; raises StorageError, or InvalidInput if the id is taken.
     """
     run = runs.create_run(
-        program, settings={**_settings(metric, state), "by": user_at_host(), **(more or {})}, run_id=run_id
+        program, settings={**run_settings(metric, state), "by": user_at_host(), **(more or {})}, run_id=run_id
     )
     if state is not None:
         runs.checkpoint(run.run_id, 0, state)  # for display; the settings only hold its digest
@@ -188,7 +193,7 @@ def start_run(
 
 
 def resume_run(
-    runs: Runs, run_id: str, program: str, *, metric: str | Metric, state: bytes | None = None
+    runs: Runs, run_id: str, program: str, *, metric: Metrics, state: bytes | None = None, model: str | None = None
 ) -> RunJournal:
     """Resume a run and return its journal. Blocks.
 
@@ -199,15 +204,18 @@ def resume_run(
         raise InvalidInput(
             f"run {run.run_id} is of kind {run.kind!r}, not an evaluation; resume it with the command that started it"
         )
-    now = storable({"program": program, **_settings(metric, state)})
-    for name, before in {"program": run.program, **run.settings}.items():
+    if state is None and PROMOTION in run.settings and (stored := runs.load_checkpoint(run.run_id)) is not None:
+        state = stored.state
+    optional = {METRICS: None, "model": None}
+    now = storable({"program": program, **optional, "model": model, **run_settings(metric, state)})
+    for name, before in {"program": run.program, **optional, **run.settings}.items():
         if name in now and now[name] != before:
             raise InvalidInput(
                 f"run {run.run_id} has {name} {before!r}, not {now[name]!r}; resume it with its "
                 "original settings, or start a new run"
             )
     claim_run(runs, run.run_id)
-    return RunJournal(runs, run, before=run)
+    return RunJournal(runs, run, before=run, state=state)
 
 
 def user_at_host() -> str:
@@ -223,9 +231,18 @@ def delete_if_empty(runs: Runs, run_id: str) -> None:
 
 @asynccontextmanager
 async def open_journal(
-    run: Journal | str | None, runs: Runs | str | None, program: str, *, metric: str | Metric, state: bytes | None
+    run: Journal | str | None,
+    runs: Runs | str | None,
+    program: str,
+    *,
+    metric: Metrics,
+    state: bytes | None,
+    more: Mapping[str, Any],
 ) -> AsyncIterator[Journal | None]:
-    """Open the journal selected by `run` and `runs`, if any. Closes any store that it opened."""
+    """Open the journal selected by `run` and `runs`, if any. Closes any store that it opened.
+
+    more: further settings of a new run. A resumed run must have the same "model".
+    """
     if not isinstance(run, str) and (run is not None or runs is None):
         yield run
         return
@@ -234,9 +251,10 @@ async def open_journal(
     refused = False
     try:
         if run is None:
-            journal = await asyncio.to_thread(partial(start_run, store, program, metric=metric, state=state))
+            journal = await asyncio.to_thread(partial(start_run, store, program, metric=metric, state=state, more=more))
         else:
-            journal = await asyncio.to_thread(partial(resume_run, store, run, program, metric=metric, state=state))
+            resume = partial(resume_run, store, run, program, metric=metric, state=state, model=more.get("model"))
+            journal = await asyncio.to_thread(resume)
         yield journal
     except REFUSED:
         refused = True
@@ -250,6 +268,15 @@ async def open_journal(
             await asyncio.to_thread(store.close)
 
 
-def _settings(metric: str | Metric, state: bytes | None) -> dict[str, Any]:
-    name = metric if isinstance(metric, str) else f"{metric.__module__}.{getattr(metric, '__qualname__', 'metric')}"
-    return {"metric": name, "state": None if state is None else hashlib.sha256(state).hexdigest()[:16]}
+def metric_settings(metric: Metrics) -> dict[str, Any]:
+    """Return the run settings that name its metrics."""
+    names = [
+        one if isinstance(one, str) else f"{one.__module__}.{getattr(one, '__qualname__', 'metric')}"
+        for one in as_list(metric)
+    ]
+    return {"metric": names[0]} | ({METRICS: [readable(name) for name in names]} if len(names) > 1 else {})
+
+
+def run_settings(metric: Metrics, state: bytes | None) -> dict[str, Any]:
+    """Return the run settings that a resumed run must repeat."""
+    return {**metric_settings(metric), "state": None if state is None else hashlib.sha256(state).hexdigest()[:16]}

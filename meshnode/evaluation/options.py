@@ -5,6 +5,7 @@ Invalid arguments are rejected here with advice. Later they would fail to serial
 
 from __future__ import annotations
 
+import re
 import reprlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsIndex, get_type_hints
@@ -16,6 +17,11 @@ from meshnode.programs.adapters import adapter_for
 
 #: The metric name of a run that only collects predictions. Its rows score 0.
 NO_METRIC = "(none)"
+
+
+def is_run_name(given: Any) -> bool:
+    """Return whether a run can have this name."""
+    return isinstance(given, str) and given != "last" and re.fullmatch(r"\w[\w.-]{0,63}", given) is not None
 
 
 class _Rule(NamedTuple):
@@ -43,6 +49,9 @@ _FLAG = _Rule(lambda given: not isinstance(given, str), "True or False")  # the 
 _FUNCTION = _Rule(callable, "a function").or_none()
 _NUMBER = _Rule(lambda given: isinstance(given, SupportsFloat), "a number")
 _INTEGER = _Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
+_COUNT = _Rule(lambda given: isinstance(given, int) and given > 0, "an integer above 0")
+_NAME = _Rule(is_run_name, "1 to 64 letters, digits, '.', '_' or '-', other than 'last'")
+_MODEL = _Rule(lambda given: isinstance(given, str) and given != "", "the name of a mesh model")
 _SECONDS = _Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
 _DISTRIBUTED = _Rule(
     lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
@@ -61,6 +70,12 @@ class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
     budget: the spending limit on the mesh's models, in dollars. Rows finished before it is reached are kept.
     retry_failed: when resuming, run the failed rows again and replace them.
     wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving up.
+    name: a name to use instead of the run's id.
+    model: the mesh model that gets the program's chat requests, whichever model they name.
+    limit: evaluate only this many examples from the start.
+    cache: False bypasses the response caches of DSPy and the gateway.
+    pin_variables: keep the values that the shared variables have at the start.
+    predictions: each input holds an "example" and its "prediction", which is scored without calling the program.
     """
 
     distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED] = "auto"
@@ -71,6 +86,12 @@ class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
     budget: Annotated[float | None, _NUMBER.or_none()] = None
     retry_failed: Annotated[bool, _FLAG] = False
     wait_out_outages: Annotated[bool, _FLAG] = False
+    name: Annotated[str | None, _NAME.or_none()] = None
+    model: Annotated[str | None, _MODEL.or_none()] = None
+    limit: Annotated[int | None, _COUNT.or_none()] = None
+    cache: Annotated[bool, _FLAG] = True
+    pin_variables: Annotated[bool, _FLAG] = False
+    predictions: Annotated[bool, _FLAG] = False
 
     def overrides(self) -> dict[str, Any]:
         """Return the shared options that differ from their defaults, as keyword arguments."""
@@ -114,6 +135,12 @@ def check_options(rules: Mapping[str, _Rule], options: Mapping[str, Any]) -> Non
         if (rule := rules.get(name)) is not None and not rule.fits(given):
             description = " ".join(reprlib.repr(given).split())
             raise InvalidInput(f"{name} is {description}; give {rule.wanted}, or leave it out")
+
+
+def check_metrics(program: Any, metrics: Any) -> None:
+    """Like `check_program_and_metric`, but also accept a list of metrics."""
+    for metric in metrics if isinstance(metrics, list | tuple) and metrics else [metrics]:
+        check_program_and_metric(program, metric)
 
 
 def check_program_and_metric(program: Any, metric: Any) -> None:

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.evaluation.table_export import plain as plain
+from meshnode.programs.tasks.observation import Fact
+from meshnode.programs.tasks.result import Scores
+from meshnode.usage import Use
 
 Mode: TypeAlias = Literal["distributed", "local"]
+#: The fields of a result that `meshnode runs show` has, but not `meshnode eval --json`.
+STATISTICS = ("interval", "latency_s", "cost_usd", "conditions")
 
 
 class Row(msgspec.Struct, frozen=True):
     """One example's outcome. A failed row has `error`, scores 0.0, and has a prediction only if its metric failed.
 
     index: the 0-based input position. node: the name of the node that ran it. seconds: the time in the program, plus
-    the metric if the node computed it.
+    the metric if the node computed it. scores: all scores by name, if there are several. feedback: the metrics'
+    reasons. failed_metrics: further metrics that raised. truncated: a response hit its token limit. uses: its model
+    usage, if the run is stored. facts: the conditions that it was the first to use; None if they were not recorded.
     """
 
     index: int
@@ -26,6 +35,18 @@ class Row(msgspec.Struct, frozen=True):
     error: TaskError | None = None
     node: str = ""
     seconds: float = 0.0
+    scores: dict[str, float] = {}
+    feedback: str = ""
+    failed_metrics: tuple[str, ...] = ()
+    truncated: bool = False
+    uses: Sequence[Use] = ()
+    facts: tuple[Fact, ...] | None = None
+
+    def with_details(self, details: Scores | None) -> Row:
+        """Return the row with its metrics' further scores and feedback."""
+        if details is None:
+            return self
+        return replace(self, scores=details.values, feedback=details.feedback, failed_metrics=tuple(details.errors))
 
 
 class Spent(msgspec.Struct, frozen=True):
@@ -56,6 +77,12 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     spent: mesh model usage since the run first started.
     save_error: why autosave failed; `run` is then None.
     infrastructure_failed: how many of the failed rows are due to a server or the network.
+    scores: 100 * the mean of each score, if there are several. metric_errors: rows on which a further metric raised.
+    truncated: rows with a response that hit its token limit.
+    interval: the score's 95 % confidence interval. latency_s: the "median" and "p95" of the rows.
+    cost_usd: the cost of all model requests, if it is known.
+    conditions: what was measured; see `conditions`. mixed: the conditions that changed during the run.
+    name, model: the options of these names.
     """
 
     score: float
@@ -75,12 +102,27 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     spent: Spent | None = None
     save_error: str | None = None
     infrastructure_failed: int = 0
+    scores: dict[str, float] = {}
+    metric_errors: dict[str, int] = {}
+    truncated: int = 0
+    interval: tuple[float, float] | None = None
+    latency_s: dict[str, float] = {}
+    cost_usd: float | None = None
+    conditions: dict[str, Any] = {}
+    mixed: list[str] = []
+    name: str | None = None
+    model: str | None = None
+
+    def summary(self) -> dict[str, Any]:
+        """Return what is stored with a run: `to_json` without the rows, and with `STATISTICS`."""
+        value = replace(self, results=[]).to_json()
+        del value["results"]
+        return value | {name: getattr(self, name) for name in STATISTICS}
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode eval --json`.
 
-        "run", "unable", "spent" and "infrastructure_failed" appear only if set, "complete" only if false, and
-        "versions" only if there are several.
+        Optional fields appear only if set, "complete" only if false, and "versions" only if there are several.
         """
         value: dict[str, Any] = {
             "score": self.score,
@@ -92,8 +134,8 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
             "seconds": round(self.seconds, 3),
             "mode": self.mode,
         }
-        if self.infrastructure_failed:
-            value["infrastructure_failed"] = self.infrastructure_failed
+        optional = ("infrastructure_failed", "scores", "metric_errors", "truncated", "mixed", "name", "model")
+        value |= {name: getattr(self, name) for name in optional if getattr(self, name)}
         if self.run is not None:
             value["run"] = self.run
         if self.save_error is not None:
@@ -158,11 +200,26 @@ def row_with_its_run(row: Row) -> dict[str, Any]:
 
 
 def row_to_json(row: Row) -> dict[str, Any]:
-    """{"index", "score", "prediction", "error"} in plain JSON values; error is null or {type, message, traceback}."""
+    """{"index", "score", "prediction", "error"} in plain JSON values; error is null or {type, message, traceback}.
+
+    "scores", "feedback", "failed_metrics" and "truncated" appear only if set.
+    """
     error = row.error
     return {
         "index": row.index,
         "score": row.score,
         "prediction": plain(row.prediction),
         "error": error and {"type": error.type, "message": error.message, "traceback": error.traceback},
+        **{
+            name: value
+            for name in ("scores", "feedback", "failed_metrics", "truncated")
+            if (value := getattr(row, name))
+        },
     }
+
+
+def row_from_json(fields: Mapping[str, Any]) -> Row:
+    """Reverse of `row_to_json` and `row_with_its_run`."""
+    error = fields["error"] and TaskError(**fields["error"])
+    known = {name: value for name, value in fields.items() if name in Row.__struct_fields__}
+    return Row(**{**known, "error": error, "failed_metrics": tuple(fields.get("failed_metrics", ()))})

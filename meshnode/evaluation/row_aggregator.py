@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, percent
+from meshnode.evaluation.row_statistics import RowStatistics
 
 RATE_OVER_S = 10.0
 
@@ -21,28 +22,31 @@ class RowAggregator:
         self._keep = keep
         self._on_row = on_row
         self._rows: list[Row] = []
-        self._early: dict[int, Row] = {}  # out-of-order rows, bounded by the coordinator's window
+        self._early: dict[int, tuple[Row, bytes]] = {}  # out-of-order rows, bounded by the coordinator's window
         self._sum = 0.0
         self._nodes: Counter[str] = Counter()
         self._versions: dict[str, set[str]] = {}
         self._started = now
         self._marks: deque[tuple[float, int]] = deque([(now, 0)])  # (time, rows evaluated), for the rate
+        self.statistics = RowStatistics()
         self.next_index = 0
         self.done = 0
         self.failed = 0
         self.infrastructure_failed = 0
         self.resumed = 0
 
-    def accept(self, row: Row) -> None:
-        """Accept a row. Rows may arrive in any order, but each index only once."""
+    def accept(self, row: Row, digest: bytes) -> None:
+        """Accept a row with its example's digest. Rows may arrive in any order, but each index only once."""
         twice = row.index < self.next_index or row.index in self._early
         assert not twice, f"example {row.index} was counted twice"
         self.done += 1
         self.failed += row.error is not None
         self.infrastructure_failed += is_infrastructure_failure(row.error)
         self._nodes[row.node] += 1
-        self._early[row.index] = row
-        while (ready := self._early.pop(self.next_index, None)) is not None:
+        self._early[row.index] = row, digest
+        while self.next_index in self._early:
+            ready, digest = self._early.pop(self.next_index)
+            self.statistics.add(ready, digest)
             self.next_index += 1
             self._sum += ready.score
             if self._keep:
@@ -91,7 +95,7 @@ class RowAggregator:
         run: str | None = None,
     ) -> EvaluationResult:
         """Return the result so far, including rows after a gap. unable: the reason per node name."""
-        early = [self._early[index] for index in sorted(self._early)] if self._keep else []
+        early = [self._early[index][0] for index in sorted(self._early)] if self._keep else []
         return EvaluationResult(
             score=percent(self._total_score(), self.done),
             examples=self.done,
@@ -108,7 +112,8 @@ class RowAggregator:
             run=run,
             versions={version: sorted(self._versions[version]) for version in sorted(self._versions)},
             unable=unable or {},
+            **self.statistics.fields(),
         )
 
     def _total_score(self) -> float:
-        return self._sum + sum(self._early[index].score for index in sorted(self._early))
+        return self._sum + sum(self._early[index][0].score for index in sorted(self._early))

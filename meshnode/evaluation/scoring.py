@@ -6,14 +6,16 @@ import asyncio
 import contextvars
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
 from typing import Any
 
-from meshnode.evaluation import metrics
-from meshnode.evaluation.metric_arguments import as_fields
+from msgspec.structs import replace
+
+from meshnode.evaluation.metric_results import Metrics, as_list, measure, resolve
 from meshnode.evaluation.options import NO_METRIC
+from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
+from meshnode.programs.tasks.result import Scores
 
 METRIC_THREADS = 8
 
@@ -21,9 +23,11 @@ METRIC_THREADS = 8
 class Scorer:
     """Builds rows and passes each to `finished` on the event loop. A named metric is computed by the workers."""
 
-    def __init__(self, metric: str | metrics.Metric, finished: Callable[[Row], None]) -> None:
-        self._metric = None if isinstance(metric, str) else metric
-        self.worker_metric = metric if isinstance(metric, str) and metric != NO_METRIC else None
+    def __init__(self, metric: Metrics, finished: Callable[[Row], None]) -> None:
+        names = [one for one in as_list(metric) if isinstance(one, str)]
+        self._metric = None if names == as_list(metric) else resolve(metric)
+        self.worker_metric = names[0] if self._metric is None and names[0] != NO_METRIC else None
+        self.further_metrics = tuple(names[1:]) if self._metric is None else ()
         self._finished = finished
         self._loop = asyncio.get_running_loop()
         self._threads = (
@@ -37,15 +41,14 @@ class Scorer:
         error = reply.error
         if error is None and self.worker_metric is not None and reply.score is None:
             error = TaskError("LookupError", "the worker returned no score")
+        row = Row(index, 0.0, prediction, error, node, reply.seconds)
         if error is not None or self._threads is None:
-            score = 0.0 if error is not None or reply.score is None else reply.score
-            self._finished(Row(index, score, prediction, error, node, reply.seconds))
+            self._finished(row if error is not None else _scored(row, reply.score or 0.0, reply.scores))
             return
         # Copy the context, so that the caller's dspy.context applies in the metric.
         self.measuring += 1
-        run = contextvars.copy_context().run
-        work = self._threads.submit(run, self._measure, example, prediction)
-        work.add_done_callback(partial(self._measured, index, prediction, node, reply.seconds))
+        work = self._threads.submit(contextvars.copy_context().run, self._measure, example, row)
+        work.add_done_callback(self._measured)
 
     def close(self) -> None:
         """Shut down without waiting. Results of running metrics are discarded."""
@@ -54,20 +57,17 @@ class Scorer:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _measure(self, example: Any, prediction: Any) -> tuple[float, TaskError | None]:
+    def _measure(self, example: Any, row: Row) -> Row:
         assert self._metric is not None
         try:
-            return metrics.score(self._metric, as_fields(example), as_fields(prediction)), None
+            return _scored(row, *measure(self._metric, example, row.prediction))
         except BaseException as error:  # whatever a user's metric raises, exit() too, is that row's outcome
-            return 0.0, TaskError.from_exception(error)
+            return replace(row, error=TaskError.from_exception(error))
 
-    def _measured(
-        self, index: int, prediction: Any, node: str, seconds: float, work: Future[tuple[float, TaskError | None]]
-    ) -> None:
+    def _measured(self, work: Future[Row]) -> None:
         """Pass a result from the metric's thread to the loop, which may be gone after a cancellation."""
         if not work.cancelled() and not self._closed:
-            score, error = work.result()
-            self._loop.call_soon_threadsafe(self._emit, Row(index, score, prediction, error, node, seconds))
+            self._loop.call_soon_threadsafe(self._emit, work.result())
 
     def _emit(self, row: Row) -> None:
         self.measuring -= 1
@@ -76,3 +76,11 @@ class Scorer:
 
 def _forget(_: Row) -> None:
     """Discard a row."""
+
+
+def _scored(row: Row, score: float, details: Scores | None) -> Row:
+    """Return a row with its scores. An outage of any metric's model fails the row, so that it can run again."""
+    for error in details.errors.values() if details is not None else ():
+        if is_infrastructure_failure(error):
+            return replace(row, error=error)
+    return replace(row, score=score).with_details(details)

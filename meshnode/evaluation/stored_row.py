@@ -10,7 +10,9 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
+from channels.text import readable
 from meshnode.account import Account
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.serialization import pack, unpack
@@ -19,6 +21,7 @@ from meshnode.evaluation.forward_rows import read_forward
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.store.runs import Finished
+from meshnode.programs.tasks.observation import Fact
 
 ANSWER = "answer"  # the field that built-in metrics compare
 
@@ -27,13 +30,18 @@ class RowMetadata(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     """A row's metadata.
 
     example: the packed example. seconds: time in the program and metric. at: Unix time of completion. account: its
-    model usage and steps.
+    model usage and steps. The other fields are those of `Row`.
     """
 
     example: bytes = b""
     seconds: float = 0.0
     at: float = 0.0
     account: Account | None = None
+    scores: dict[str, float] = {}
+    feedback: str = ""
+    failed_metrics: tuple[str, ...] = ()
+    truncated: bool = False
+    facts: tuple[Fact, ...] | None = None
 
 
 class _Outcome(msgspec.Struct, array_like=True, frozen=True):
@@ -55,23 +63,59 @@ class StoredRow(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
     at: float = 0.0
     account: Account | None = None
+    scores: dict[str, float] = {}
+    feedback: str = ""
+    truncated: bool = False
 
 
+_NO_PREDICTION = pack(None)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Outcome).decode
 
 
 def to_finished(row: Row, digest: bytes, first: int, details: RowMetadata) -> Finished:
     """Encode a row for the store. `first` is this evaluation's index offset within the run."""
+    details = replace(_with_scores(details, row), truncated=row.truncated, facts=row.facts)
     outcome = _Outcome(pack(row.prediction), row.node, row.error, details)
     return Finished(first + row.index, digest, row.score, row.error is not None, _encode(outcome))
 
 
-def to_row(finished: Finished, first: int) -> Row:
+def to_row(finished: Finished, first: int, *, with_prediction: bool = True) -> Row:
     """Decode only the result, for resuming."""
     outcome = _decode(finished.outcome)
-    prediction, seconds = unpack(outcome.prediction), outcome.details.seconds
-    return Row(finished.index - first, finished.score, prediction, outcome.error, outcome.node, seconds)
+    details = outcome.details
+    return Row(
+        finished.index - first,
+        finished.score,
+        unpack(outcome.prediction) if with_prediction else None,
+        outcome.error,
+        outcome.node,
+        details.seconds,
+        scores=details.scores,
+        feedback=details.feedback,
+        failed_metrics=details.failed_metrics,
+        truncated=details.truncated,
+        uses=() if details.account is None else details.account.uses,
+        facts=details.facts,
+    )
+
+
+def packed_values(finished: Finished) -> tuple[bytes, bytes | None]:
+    """Return a row's packed example and prediction. The prediction is None if the program failed."""
+    outcome = _decode(finished.outcome)
+    return outcome.details.example, None if outcome.prediction == _NO_PREDICTION else outcome.prediction
+
+
+def with_scores(finished: Finished, scored: Row) -> Finished:
+    """Return a stored row with the scores, feedback and error of `scored`."""
+    outcome = _decode(finished.outcome)
+    outcome = replace(outcome, error=scored.error, details=_with_scores(outcome.details, scored))
+    return replace(finished, score=scored.score, failed=scored.error is not None, outcome=_encode(outcome))
+
+
+def _with_scores(details: RowMetadata, row: Row) -> RowMetadata:
+    feedback = readable(row.feedback)
+    return replace(details, scores=row.scores, feedback=feedback, failed_metrics=row.failed_metrics)
 
 
 def to_stored_row(finished: Finished, first: int = 0) -> StoredRow:
@@ -91,6 +135,9 @@ def to_stored_row(finished: Finished, first: int = 0) -> StoredRow:
         seconds=details.seconds,
         at=details.at,
         account=details.account,
+        scores=details.scores,
+        feedback=details.feedback,
+        truncated=details.truncated,
     )
 
 

@@ -32,6 +32,8 @@ def columns_of(row: Any) -> dict[str, Any]:
     }
     if (seconds := getattr(row, "seconds", None)) is not None:
         data["seconds"] = round(seconds, 6)
+    data |= _spread("score", row.scores) if row.scores else {}
+    data |= {name: value for name in ("feedback", "truncated") if (value := getattr(row, name))}
     return data | _spread("input", getattr(row, "example", None)) | _spread("prediction", row.prediction)
 
 

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 def install() -> None:
     """Register the `mesh/NAME` provider with DSPy, and the DSPy adapter with meshnode."""
+    from meshnode.integrations.dspy_requests import observe_requests
+
     register_placeholder()
+    observe_requests()
     register_adapter(_DspyAdapter())
 
 

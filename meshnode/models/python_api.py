@@ -17,6 +17,7 @@ from meshnode.models.error_messages import format_upstream_error
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of, is_busy
+from meshnode.programs.tasks.observation import current_observer
 
 #: A single prompt, or a conversation of messages like {"role": "user", "content": "…"}.
 Messages: TypeAlias = str | Sequence[Mapping[str, Any]]
@@ -47,6 +48,7 @@ async def chat(
     **fields: Any,
 ) -> ChatResponse:
     """Send a chat request and return the complete response."""
+    model = _observed_model(model, fields)
     answer = await ask(
         _call(model, "chat", {"messages": _as_messages(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
     )
@@ -55,6 +57,7 @@ async def chat(
         text = payload["choices"][0]["message"].get("content") or ""
     except (KeyError, IndexError, TypeError, AttributeError):
         raise RemoteError(f"the response from {answer.endpoint} has no message", code="bad_answer") from None
+    _observe_response(model, payload)
     return ChatResponse(text, answer.usage, answer.endpoint, payload)
 
 
@@ -68,6 +71,7 @@ async def stream(
     **fields: Any,
 ) -> AsyncIterator[str]:
     """Send a chat request and yield the response text as it arrives."""
+    model = _observed_model(model, fields)
     body = {"messages": _as_messages(messages), **fields, "stream": True}
     answer = await ask(_call(model, "chat", body, timeout_s=timeout_s, reuse=reuse, stream=True))
     if answer.status >= 400:
@@ -77,7 +81,7 @@ async def stream(
     try:
         async for chunk in chunks:
             for event in events.feed(chunk):
-                if text := _text_of(data_of(event)):
+                if text := _text_of(model, data_of(event)):
                     yield text
     finally:
         await chunks.aclose()
@@ -133,6 +137,19 @@ async def _read(answer: Answer) -> dict[str, Any]:
     return payload
 
 
+def _observed_model(model: str, fields: Mapping[str, Any]) -> str:
+    """Return the model to call, which an evaluation may override, and record the request for it."""
+    if (observer := current_observer.get()) is not None and isinstance(model, str):
+        model = observer.model or model
+        observer.add_request(model, fields)
+    return model
+
+
+def _observe_response(model: str, payload: Mapping[str, Any]) -> None:
+    if (observer := current_observer.get()) is not None:
+        observer.add_response(model, payload.get("model"), payload["choices"][0].get("finish_reason"))
+
+
 def _call(
     model: str,
     form: Form,
@@ -172,7 +189,7 @@ def _as_messages(messages: Messages) -> list[Any]:
     return items
 
 
-def _text_of(data: bytes) -> str:
+def _text_of(model: str, data: bytes) -> str:
     if not data or data == DONE:
         return ""
     try:
@@ -182,6 +199,8 @@ def _text_of(data: bytes) -> str:
     if isinstance(payload, dict) and payload.get("error"):
         raise RemoteError(str(error_of(data).get("message")), code="broken_off")
     choices = payload.get("choices") if isinstance(payload, dict) else None
+    if choices and choices[0].get("finish_reason"):
+        _observe_response(model, payload)
     return (choices[0].get("delta") or {}).get("content") or "" if choices else ""
 
 

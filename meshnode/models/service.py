@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+import msgspec
 import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
@@ -52,6 +53,7 @@ from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.models.server_pool import ServerPool
 from meshnode.models.stored_responses import HoldsResponse
 from meshnode.programs.tasks.abandoned import abandoned_runs
+from meshnode.programs.tasks.observation import uncached_runs
 from meshnode.usage import Use
 
 if TYPE_CHECKING:
@@ -148,6 +150,8 @@ class Models:
                     await self._offers_fetched.wait()
             if not self._is_known(call.model):
                 raise self._unknown(call.model)
+        if call.origin.run in uncached_runs:
+            call = msgspec.structs.replace(call, reuse=False)
         ask, mark = partial(self._dispatcher.ask, call), call.origin.mark
         answering = abandoned_runs.guard(mark, ask) if mark else ask()
         if call.timeout_s is None:

@@ -10,6 +10,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Future
+from contextvars import copy_context
 from functools import cache, partial
 from itertools import count
 from typing import Any, TypeVar
@@ -30,6 +31,7 @@ from meshnode.models.worker_socket import (
     WorkerResponse,
     encode,
 )
+from meshnode.programs.tasks.observation import TaskObserver, current_observer
 
 T = TypeVar("T")
 _client_lock = threading.Lock()
@@ -206,10 +208,16 @@ def client_for(path: str) -> WorkerClient:
         return _client(path, os.getpid())
 
 
-def models_of(origin: Origin) -> BlockingModels:
+def models_of(origin: Origin, observer: TaskObserver | None = None) -> BlockingModels:
     """Return a model client that attributes requests to `origin`. Raises Unreachable outside a worker."""
     path = os.environ.get(SOCKET_VARIABLE)
     if path is None:
         raise Unreachable("this process is not a node's worker; use node.models or mesh.models")
     client = client_for(path)
-    return BlockingModels(partial(client.ask, origin), client.submit)
+
+    def submit(work: Coroutine[Any, Any, T]) -> Future[T]:
+        context = copy_context()  # the coroutine inherits it
+        context.run(current_observer.set, observer)
+        return context.run(client.submit, work)
+
+    return BlockingModels(partial(client.ask, origin), submit)

@@ -41,6 +41,7 @@ from meshnode.workers.deploy.version_check import warn_of_version_mismatch
 from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
 
 if TYPE_CHECKING:
+    from meshnode.evaluation.metric_results import Metrics
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.integrations.dspy.cache_setup import SharedCache
     from meshnode.integrations.dspy.consensus import DemoConsensus
@@ -180,7 +181,7 @@ class BlockingMesh:
         program: str,
         examples: Iterable[Any] | AsyncIterator[Any] | str | Path,
         *,
-        metric: str | Callable[..., Any] = "exact",
+        metric: Metrics = "exact",
         distributed: bool | Literal["auto"] = "auto",
         on_progress: Callable[[Progress], None] | None = None,
         **options: Any,
@@ -237,12 +238,15 @@ class BlockingMesh:
         """A copy of a remote program that runs in this process, to be saved or used without a mesh."""
         return self._dspy("proxy").local(program)
 
-    def Evaluate(self, **options: Any) -> MeshEvaluate:  # noqa: N802 - it stands for DSPy's class of that name
+    def Evaluate(self, *, keep: bool = True, **options: Any) -> MeshEvaluate:  # noqa: N802 - DSPy's class name
         """Return a `dspy.Evaluate` sized to the mesh's slots, which keeps partial results on Ctrl-C.
 
-        Without other nodes it uses `worker_threads`, or else DSPy's default.
+        Without other nodes it uses `worker_threads`, or else DSPy's default. Unless `keep` is false, each evaluation is
+        stored as a run, which `name` names.
         """
-        made: MeshEvaluate = self._dspy("optimizers").MeshEvaluate(mesh_threads=self._threads, **options)
+        made: MeshEvaluate = self._dspy("optimizers").MeshEvaluate(
+            mesh_threads=self._threads, mesh_id=self._node.mesh_id if keep else None, **options
+        )
         return made
 
     def BootstrapFewShot(self, **options: Any) -> MeshBootstrapFewShot:  # noqa: N802 - as above

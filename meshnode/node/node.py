@@ -29,9 +29,10 @@ from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.active_runs import ActiveEvaluations
-from meshnode.evaluation.autosave import autosave_journal
 from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_options, check_program_and_metric
+from meshnode.evaluation.metric_results import Metrics
+from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_metrics, check_options, check_program_and_metric
+from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.mesh import Member, MemberChange
@@ -398,7 +399,7 @@ class Node:
         program: str,
         examples: Iterable[Any] | AsyncIterator[Any] | str | Path,
         *,
-        metric: str | Callable[..., Any] = "exact",
+        metric: Metrics = "exact",
         distributed: bool | Literal["auto"] = "auto",
         on_progress: Callable[[Progress], None] | None = None,
         keep: bool = True,
@@ -412,7 +413,7 @@ class Node:
         """
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        check_program_and_metric(program, metric)
+        check_metrics(program, metric)
         check_options(EVALUATE, {"distributed": distributed, "on_progress": on_progress, "keep": keep, **options})
         if (state := options.get("state")) is not None:
             options["state"] = state = state_as_json(state)
@@ -422,9 +423,6 @@ class Node:
             scope.enter_context(within(self.spans, f"evaluate {program}"))
             scope.enter_context(self._failed_writes.active())
             scope.enter_context(runs_in_mesh(self.mesh_id))
-            if keep and options.get("run") is None and options.get("runs") is None:
-                saved_run = autosave_journal(program, metric=metric, state=state)
-                options["run"] = await scope.enter_async_context(saved_run)
             return await evaluate(
                 self.mesh,
                 program,
@@ -432,6 +430,8 @@ class Node:
                 metric=metric,
                 distributed=distributed,
                 on_progress=note,
+                autosave=keep,
+                pins=Pins(self.mesh, self.variables),
                 **{"task_timeout_s": self._task_timeout(program), "retry_timeouts": False, **options},
             )
 

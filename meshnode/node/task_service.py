@@ -19,6 +19,7 @@ from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unre
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.programs.roles import Group
+from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Use
@@ -226,12 +227,14 @@ class TaskService:
             depth=message.depth,
             user=message.user,
             accounted=message.accounted,
+            options=message.options,
             trace=None if span is None else {"trace": span.trace, "span": span.id},
         )
         running = asyncio.ensure_future(pool.run(task))
         asyncio.get_running_loop().call_soon(self.advertise)  # after this tick's tasks have taken their slots
         try:
-            result = await (running if span is None else await_within(span, running))
+            with applying_cache_option(message.run_id, message.options):
+                result = await (running if span is None else await_within(span, running))
         except NoWorker as error:
             raise Unreachable(str(error)) from None  # the task is not to blame: let another node have it
         finally:

@@ -14,7 +14,7 @@ from consensus.machines.runs import RunRecord
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.evaluation.store.remote import RemoteRuns
 from meshnode.evaluation.store.run_liveness import MESH_STATUS
-from meshnode.evaluation.store.runs import LAST
+from meshnode.evaluation.store.runs import LAST, NAME, is_generated_id
 from meshnode.mesh import Request
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
@@ -115,9 +115,13 @@ class MeshRuns:
         return {}
 
     async def _resolve(self, run: str) -> tuple[str, RunRecord | None]:
-        """Translate "last" or the name of a detached run into an id."""
+        """Translate "last" or a name into an id."""
         if run == LAST and (newest := await self.newest({"limit": "5"})):
             run = newest[0]["run_id"]
+        elif not is_generated_id(run):  # a name may have been used on several nodes
+            listed = await self.newest({"limit": "200"})
+            if all(one["run_id"] != run for one in listed):
+                run = next((one["run_id"] for one in listed if one.get(NAME) == run), run)
         records = await self._records()
         named = (record for record in records.values() if record.spec.name == run and record.status != "deleted")
         record = records.get(run) or max(named, key=lambda record: record.spec.created_ms, default=None)

@@ -163,7 +163,7 @@ class ServedNode(Protocol):
         program: str,
         examples: AsyncIterator[dict[str, Any]],
         *,
-        metric: str,
+        metric: str | list[str],
         distributed: bool | Literal["auto"] = "auto",
         on_progress: Callable[[Any], None] | None = None,
         **options: Any,

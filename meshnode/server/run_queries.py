@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import islice
 from typing import Any, TypeAlias
 
 from msgspec.structs import asdict
@@ -16,12 +17,13 @@ from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
+from meshnode.evaluation.conditions import labelled
 from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import read_records
 from meshnode.evaluation.store.run_liveness import resume_hint, run_status
-from meshnode.evaluation.store.runs import LAST, MESH, Finished, Run, RunReader, Runs, no_such_run
+from meshnode.evaluation.store.runs import LAST, MESH, NAME, Finished, Run, RunReader, Runs, all_runs, no_such_run
 from meshnode.evaluation.stored_row import StoredRow, split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
@@ -91,19 +93,20 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             scores = run.scores() if not trials else []
             done, failed = len(scores), sum(one.failed for one in scores)
         history = run.history()
+        is_running = run_status(run.run) == "running"  # if so, skip what reads every row
         return {
             **_run_summary(run.run),
             "settings": run.settings,
             "go_on": resume_hint(run.run),
             "summary": {name: value for name, value in data.items() if name != "state"},
+            "conditions": {} if is_running else {name: text[:WHOLE] for name, text in labelled(run.conditions).items()},
             "score": run.score,
             "done": done,
             "failed": failed,
             "state_of_program": _truncate(run.state, WHOLE),
             "trials": [{**summary(trial), "state": _truncate(trial.candidate.state, WHOLE // 8)} for trial in trials],
             "importance": importance_of(trials),
-            # This reads every row, so skip it while the run is in progress.
-            "models": [] if run_status(run.run) == "running" else [_model_usage(use) for use in run.models()],
+            "models": [] if is_running else [_model_usage(use) for use in run.models()],
             "history": [[round(point.at - run.run.created, 2), point.name, point.value] for point in history],
         }
 
@@ -184,7 +187,9 @@ def _run_summary(run: Run) -> dict[str, Any]:
         "score": None if run.settings.get("metric") == NO_METRIC else (run.summary or {}).get("score"),
         "examples": (run.summary or {}).get("examples"),
         "metric": run.settings.get("metric"),
-        "by": run.settings.get("by"),
+        **{name: run.settings.get(name) for name in ("by", NAME, "model")},
+        **{name: (run.summary or {}).get(name) for name in ("interval", "cost_usd", "mixed")},
+        "data": (run.summary or {}).get("conditions", {}).get("data", [None])[0],
     }
 
 
@@ -201,6 +206,7 @@ def _brief(row: Finished, first: int) -> dict[str, Any]:
         "wanted": line_of(_isolated(wanted), CELL),
         "output": line_of(_isolated(outputs), CELL),
         "error": None if error is None else error[:CELL],
+        "truncated": stored.truncated,
         "node": stored.node,
         "seconds": round(stored.seconds, 3),
     }
@@ -229,6 +235,9 @@ def _whole(row: Finished, first: int) -> dict[str, Any]:
         "node": stored.node,
         "seconds": stored.seconds,
         "at": stored.at,
+        "scores": stored.scores,
+        "feedback": stored.feedback,
+        "truncated": stored.truncated,
         "models": [_model_usage(use) for use in account.uses],
         "steps": [[one.name, one.inputs, one.outputs] for one in account.steps],
     }
@@ -269,12 +278,7 @@ def _is_visible(run: Run, meshes: Meshes) -> bool:
 
 
 def _visible_runs(store: Runs, meshes: Meshes, limit: int) -> list[Run]:
-    found: list[Run] = []
-    before = None
-    while len(found) < limit and (page := store.list_runs(limit=max(limit, 200), before=before)):
-        found += (run for run in page if _is_visible(run, meshes))
-        before = page[-1].created
-    return found[:limit]
+    return list(islice((run for run in all_runs(store) if _is_visible(run, meshes)), limit))
 
 
 def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
@@ -282,10 +286,10 @@ def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
     with suppress(InvalidInput):
         if _is_visible(run := store.load_run(run_id), meshes):
             return KeptRun(store, run)
-    known = _visible_runs(store, meshes, 5)
-    if run_id == LAST and known:
-        return KeptRun(store, known[0])
-    raise no_such_run(run_id, known)
+    for run in all_runs(store):
+        if run_id in (LAST, run.settings.get(NAME)) and _is_visible(run, meshes):
+            return KeptRun(store, run)
+    raise no_such_run(run_id, _visible_runs(store, meshes, 5))
 
 
 def _trial(params: Mapping[str, str]) -> int:

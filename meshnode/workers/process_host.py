@@ -32,7 +32,7 @@ from meshnode.workers import process_tree
 from meshnode.workers.hosts import Exited, Received
 from meshnode.workers.orphan_cleanup import OrphanReaper
 from meshnode.workers.process_stats import WorkerProcessStats, read_process_stats
-from meshnode.workers.protocol import Begin, FromWorker, Hello, ToWorker, decode_from_worker, encode
+from meshnode.workers.protocol import FILES_VARIABLE, Begin, FromWorker, Hello, ToWorker, decode_from_worker, encode
 
 log = structlog.get_logger("meshnode.workers")
 
@@ -245,7 +245,7 @@ def _import_path(folder: Path | None) -> list[str]:
 def _start(endpoint: str, name: str, more: Mapping[str, str], folder: Path | None) -> subprocess.Popen[bytes]:
     # -P: add the current directory to sys.path only after our imports, so a `types.py` there cannot shadow them.
     command = [sys.executable, "-P", "-u", "-m", "meshnode.workers.process", endpoint, name, str(os.getpid())]
-    environment = {**os.environ, **more}
+    environment = {**os.environ, **more, FILES_VARIABLE: "" if folder is None else folder.name.rpartition("-")[2]}
     if "site-packages" not in _ROOT.parts:
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(_ROOT), environment.get("PYTHONPATH"))))
     return subprocess.Popen(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.core.serialization import pack
 from meshnode.errors import AppError
+from meshnode.programs.tasks.observation import current_observer
 from meshnode.workers.output_capture import log_context
 
 if TYPE_CHECKING:
@@ -29,7 +30,19 @@ class ProgramSession:
     called the program, or "".
     """
 
-    __slots__ = ("_mark", "_roles", "attempt", "caller", "id", "program", "run", "tools", "user", "variables")
+    __slots__ = (
+        "_mark",
+        "_observer",
+        "_roles",
+        "attempt",
+        "caller",
+        "id",
+        "program",
+        "run",
+        "tools",
+        "user",
+        "variables",
+    )
 
     def __init__(
         self,
@@ -51,6 +64,7 @@ class ProgramSession:
         self.program = program
         self.run = run or id
         self._mark = mark
+        self._observer = current_observer.get()  # for the threads that the program starts
         self.user = user
         self._roles: Roles | None = None
 
@@ -68,7 +82,7 @@ class ProgramSession:
         """The models of the mesh: `session.models.chat("small", "Why?").text`, awaited in an async program."""
         from meshnode.models.worker_client import models_of  # lazy: not every program uses models
 
-        return models_of(self.origin)
+        return models_of(self.origin, self._observer)
 
     @property
     def origin(self) -> Origin:

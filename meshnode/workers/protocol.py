@@ -14,10 +14,13 @@ import msgspec
 from channels.text import kind_of, with_readable_text
 from meshnode.core.text.redaction import redacted_message
 from meshnode.programs.roles import Group
+from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError, TaskReply
 from meshnode.usage import Use
 
 MAX_ATTEMPTS = 3
+#: Internal environment variable with the digest of the pushed files that a worker runs from.
+FILES_VARIABLE = "_MESHNODE_APP_FILES"
 
 
 class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
@@ -46,6 +49,7 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     accounted: bool = False
     mark: str = ""
     user: str = ""
+    options: TaskOptions | None = None
 
 
 # To a worker.

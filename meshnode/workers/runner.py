@@ -14,23 +14,22 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
-from contextvars import Context, ContextVar
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
 from channels.errors import Fault
 from meshnode import usage
-from meshnode.account import AccountRecorder
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault
+from meshnode.errors import Closed, MeshError, MeshTimeout, UnknownMethod, from_fault
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
 from meshnode.programs.tasks.result import TaskError, TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
-from meshnode.state.variable_declarations import guarded, variables_here
+from meshnode.state.variable_declarations import variables_here
 from meshnode.workers.output_capture import log_context
 from meshnode.workers.process_stats import name_thread
 from meshnode.workers.program_builder import Program, Programs
@@ -54,14 +53,20 @@ from meshnode.workers.protocol import (
     Variables,
     WorkerModelUsage,
 )
+from meshnode.workers.task_setup import (
+    UNSCORED,
+    Metric,
+    Scored,
+    TaskRecorder,
+    prepare,
+    stored_prediction,
+    task_variables,
+)
 from meshnode.workers.threads import Interrupted, Job, Threads
 
 STUCK_AFTER_S = 1.0  # how long an interrupted run may take to end
 CANCEL_GRACE_S = 1.0  # grace period before a cancelled run is interrupted
 TOOL_THREADS = 32
-
-#: prediction -> score; raises what the user's metric raises
-Metric: TypeAlias = Callable[[Any], float]
 
 #: A value or an exception. Futures cannot carry every exception: SystemExit stops the loop, and StopIteration is
 #: rejected.
@@ -158,7 +163,7 @@ class Runner:
     def _run(self, job: int, task: Task) -> None:
         self._free_slots -= 1
         running = self._running[job] = _Running(job, task)
-        running.program = self._programs.built(task.program, task.state)
+        running.program = stored_prediction(task) or self._programs.built(task.program, task.state)
         running.is_built = running.program is not None
         self._arm(running)
         if running.program is not None and running.program.is_async:
@@ -339,7 +344,7 @@ class Runner:
                 running.program = program
                 return
         try:
-            inputs, metric, _ = self._prepare(task)
+            inputs, metric, _ = prepare(self._app, task)
         except MeshError as error:
             running.outcome = Declined(running.job, error.code, str(error))
             return
@@ -347,9 +352,9 @@ class Runner:
         running.outcome = Context().run(self._call_sync, running, program, inputs, metric)
 
     def _call_sync(self, running: _Running, program: Program, inputs: Any, metric: Metric | None) -> FromWorker:
-        started = time.perf_counter()
-        prediction, score, error = b"", None, None
-        recorder = _recorder_for(running)
+        assert isinstance(running.work, Task)
+        prediction, score, error = b"", UNSCORED, None
+        recorder = TaskRecorder(running.work, self._name)
         _current_job.set(running)
         try:
             session = self._session(running, program)
@@ -363,18 +368,15 @@ class Runner:
                 score = metric(value)
         except BaseException as raised:  # includes SystemExit, which must end only the run, not the worker
             error = describe(raised)
-        seconds = time.perf_counter() - started
-        account = None if recorder is None else recorder.told()
-        return Done(running.job, TaskReply(prediction, score, error, seconds, self._name, account=account))
+        return Done(running.job, recorder.reply(prediction, score, error))
 
     async def _run_async(self, running: _Running, program: Program, task: Task) -> None:
         _current_job.set(running)
-        recorder = _recorder_for(running)
-        started = time.perf_counter()
-        prediction, score, error = b"", None, None
+        recorder = TaskRecorder(task, self._name)
+        prediction, score, error = b"", UNSCORED, None
         try:
             try:
-                inputs, metric, is_immediate = self._prepare(task)
+                inputs, metric, is_immediate = prepare(self._app, task)
             except MeshError as refused:
                 running.outcome = Declined(running.job, refused.code, str(refused))
                 return
@@ -389,37 +391,10 @@ class Runner:
             error = describe(raised)
         finally:
             if running.outcome is None:
-                seconds = time.perf_counter() - started
-                account = None if recorder is None else recorder.told()
-                running.outcome = Done(
-                    running.job, TaskReply(prediction, score, error, seconds, self._name, account=account)
-                )
+                running.outcome = Done(running.job, recorder.reply(prediction, score, error))
             self._finish(running)
 
-    def _prepare(self, task: Task) -> tuple[Any, Metric | None, bool]:
-        """Return the inputs, the metric, and whether the metric may run on the loop.
-
-        Raises InvalidInput or UnknownMethod.
-        """
-        if task.metric is not None:  # before the inputs, so that a task without any can check the metric
-            from meshnode.evaluation import metric_arguments, metrics
-
-            metric = metrics.find(task.metric, metrics.of_app(self._app))
-        inputs = unpack(task.inputs)
-        if not isinstance(inputs, Mapping):
-            kind = type(inputs).__name__
-            raise InvalidInput(f"program {task.program!r}: inputs must be a mapping by name, not a {kind}")
-        if task.metric is None:
-            return inputs, None, True
-        # Unpack again, because the program may mutate its inputs.
-        example = metric_arguments.as_fields(unpack(task.example if task.example is not None else task.inputs))
-
-        def score(prediction: Any) -> float:
-            return metrics.score(metric, example, metric_arguments.as_fields(prediction))
-
-        return inputs, score, any(metric is quick for quick in metrics.IMMEDIATE)
-
-    async def _in_thread(self, work: Callable[[], float]) -> float:
+    async def _in_thread(self, work: Callable[[], Scored]) -> Scored:
         future: Future[_Outcome] = Future()
 
         def run() -> None:
@@ -428,8 +403,9 @@ class Runner:
             except BaseException as error:
                 future.set_result((None, error))
 
-        self._threads.submit(run, _do_nothing)
-        return float(_result(await asyncio.wrap_future(future)))
+        self._threads.submit(partial(copy_context().run, run), _do_nothing)
+        scored: Scored = _result(await asyncio.wrap_future(future))
+        return scored
 
     # Tools: those of this app, and calls of programs to their session's owner.
 
@@ -463,14 +439,10 @@ class Runner:
     def _session(self, running: _Running, program: Program) -> ProgramSession:
         task = running.work
         assert isinstance(task, Task), "tools have no session of their own"
-        variables = self._variables
-        if task.variables is not None:
-            variables = MappingProxyType({**variables, **unpack(task.variables)})
-        if program.variables:
-            variables = MappingProxyType({**variables, **program.variables})
+        variables = task_variables(self._app, task, program, self._variables)
         tools = Tools(partial(self._request_tool, running))
         names = task.program, task.id or task.session, task.mark, task.user
-        session = ProgramSession(task.session, task.caller, task.attempt, guarded(variables), tools, *names)
+        session = ProgramSession(task.session, task.caller, task.attempt, variables, tools, *names)
         running_here.set(names)
         _propagate_depth(running)
         return session
@@ -543,7 +515,3 @@ async def _unpacked(future: Future[bytes]) -> Any:
 
 def _do_nothing() -> None:
     pass
-
-
-def _recorder_for(running: _Running) -> AccountRecorder | None:
-    return AccountRecorder() if isinstance(running.work, Task) and running.work.accounted else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from meshnode.mesh import Request
+from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError as TaskError
 from meshnode.programs.tasks.result import TaskReply as TaskReply
 
@@ -22,6 +23,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     session, variables: the calling session and its packed variables.
     depth: the nesting depth of tool calls; see `meshnode.core.task_context`.
     after: the log position of the caller's last write, which the program must observe.
+    options: set by evaluations, whose tasks are also observed.
     user: who pays for the program's model requests.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
@@ -45,3 +47,4 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     depth: int = 0
     after: int = 0
     user: str = ""
+    options: TaskOptions | None = None

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Literal, TypeAlias
 
-from meshnode.errors import MeshError, UnknownMethod, Unreachable
+from meshnode.errors import InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.results import Mode
 from meshnode.evaluation.scheduler.effects import Effect, Starved
 from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error, still_offers
@@ -15,6 +15,7 @@ from meshnode.mesh import Member, MemberChange, Mesh
 
 Distributed: TypeAlias = Literal["auto"] | bool
 
+OPTIONS_FORMAT = 4  # the state format of the first release that knows `TaskOptions`
 REFRESH_EVERY_S = 1.0  # polls for load changes and removed members
 STARVATION_TIMEOUT_S = 30.0  # how long an evaluation waits for a node to come back
 AUTO_STARVATION_TIMEOUT_S = 1.0  # how long "auto" waits before running locally, or for a first peer
@@ -30,6 +31,7 @@ class NodeTracker:
 
     local_slots: local concurrency if this node advertises no slots, as with a client that runs its own app.
     wait_for_nodes: wait without limit while no node is usable; `wait_reason` then says why.
+    needs_options: use only nodes that understand `TaskOptions`.
     """
 
     def __init__(
@@ -43,7 +45,9 @@ class NodeTracker:
         tags: Mapping[str, str],
         local_slots: int,
         wait_for_nodes: bool = False,
+        needs_options: bool = False,
     ) -> None:
+        self._min_format = OPTIONS_FORMAT if needs_options else 0
         self._wait_for_nodes = wait_for_nodes
         self.wait_reason: str | None = None
         self._mesh = mesh
@@ -69,7 +73,12 @@ class NodeTracker:
         if self._distributed is not False:
             self._watch = self._mesh.watch()  # subscribe first, so that no change is missed
         others = [member for member in self._mesh.members() if member.node_id != self._me.node_id]
-        if self._distributed is not False and any(can_run(member, self._program, self._tags) for member in others):
+        able = [member for member in others if can_run(member, self._program, self._tags)]
+        needs_peer = self._distributed is True or (self._me.role == "node" and self._program not in self._me.programs)
+        if needs_peer and able and all(member.format < self._min_format for member in able):
+            names = ", ".join(member.name for member in able)
+            raise InvalidInput(f"this evaluation's options need a newer meshnode; upgrade {names}")
+        if self._distributed is not False and any(member.format >= self._min_format for member in able):
             self.refresh()
         elif self._distributed is True:
             if (error := self._unless_waiting(no_eligible_node_error(others, self._program, self._tags))) is not None:
@@ -151,7 +160,7 @@ class NodeTracker:
             if member.slots:  # a client advertises none; a node's worker count can change
                 self._see(member, member.slots)
             return
-        if can_run(member, self._program, self._tags):
+        if can_run(member, self._program, self._tags) and member.format >= self._min_format:
             self._see(member, member.slots)
         elif member.node_id in self._plan.nodes and still_offers(member, self._program, self._tags):
             self._perform(self._plan.see(member.node_id, 0, member.busy, ready=False))

@@ -21,6 +21,7 @@ State: TypeAlias = Literal["running", "done", "stopped", "failed"]
 
 MAX_INDEX = 2**63 - 1
 LAST = "last"
+NAME = "name"  # the setting that holds a name to use instead of the id
 MESH = "mesh"  # the setting that holds the id of the mesh in which a run was made
 
 _current_mesh: ContextVar[str] = ContextVar("mesh of new runs", default="")
@@ -208,6 +209,11 @@ def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id:
     )
 
 
+def is_generated_id(run: str) -> bool:
+    """Return whether this has the form of the ids that `new_run` generates."""
+    return re.fullmatch(r"\d{8}-\d{6}-[0-9a-f]{6}", run) is not None
+
+
 def storable(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Sanitize string settings that UTF-8 cannot encode, so that any store accepts them."""
     return {key: readable(value) if isinstance(value, str) else value for key, value in settings.items()}
@@ -230,14 +236,22 @@ def check_run_id(run_id: str) -> str:
 
 
 def resolve_run(store: Runs, run: str) -> Run:
-    """Load a run by id. "last" means the newest, unless a run has that id. Raises InvalidInput or StorageError."""
+    """Load a run by id, or else the newest with this name; "last" matches any. Raises InvalidInput or StorageError."""
     try:
         return store.load_run(run)
     except InvalidInput:
-        there = store.list_runs(limit=1) if run == LAST else []
-        if not there:
-            raise
-        return there[0]
+        for found in all_runs(store):
+            if run in (LAST, found.settings.get(NAME)):
+                return found
+        raise
+
+
+def all_runs(store: Runs) -> Iterator[Run]:
+    """Yield a store's runs, newest first."""
+    before = None
+    while page := store.list_runs(limit=200, before=before):
+        yield from page
+        before = page[-1].created
 
 
 def no_such_run(run_id: str, known: Sequence[Run]) -> InvalidInput:

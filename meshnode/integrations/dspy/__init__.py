@@ -14,6 +14,7 @@
     consensus, demos     DemoConsensus and its worker side
     cache, cache_setup   DSPy's cache, shared across the mesh
     optimizers           parallel Evaluate, BootstrapFewShot and RandomSearch
+    evaluation_store     stores the outcome of mesh.Evaluate as a run
     internals            guarded access to private DSPy and LiteLLM APIs
 
 The integration point is `Module.forward`, so DSPy keeps its own threads, metrics, ordering and progress bars.

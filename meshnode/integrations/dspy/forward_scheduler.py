@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from meshnode.core.serialization import unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.errors import MeshError, MeshTimeout, Unreachable, WorkerCrashed
+from meshnode.evaluation.conditions import facts_of
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error
 from meshnode.evaluation.scheduler.executor import HostFailure, PlanExecutor
@@ -21,7 +22,9 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import NodeTracker
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.integrations.dspy.worker import REPLY
+from meshnode.integrations.dspy_requests import observer_here
 from meshnode.mesh import Mesh
+from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 
 REFRESH_EVERY_S = 0.2
 #: Model calls take seconds, so never hedge before half a second.
@@ -48,6 +51,7 @@ class _Forward:
     run_id: str
     caller_context: TaskContext
     outcome: asyncio.Future[TaskReply]
+    observer: TaskObserver | None  # of the mesh.Evaluate that makes the call
     reply: TaskReply | None = None
 
     def fail(self, reason: MeshError) -> None:
@@ -89,7 +93,9 @@ class ForwardScheduler:
         caller_context = TaskContext()
         await caller_context.ready()
         number = next(self._numbers)
-        forward = self._forwards[number] = _Forward(example, state, run_id, caller_context, loop.create_future())
+        forward = self._forwards[number] = _Forward(
+            example, state, run_id, caller_context, loop.create_future(), observer_here()
+        )
         if self._clock is None:
             self._clock = loop.call_later(self._limits.tick_s, self._tick)
         try:
@@ -127,6 +133,7 @@ class ForwardScheduler:
             state=forward.state,
             timeout_s=self._timeout_s,
             attempt=send.attempt,
+            options=None if forward.observer is None else TaskOptions(),
             run_id=forward.run_id,
             **forward.caller_context.task_fields(),
         )
@@ -139,9 +146,11 @@ class ForwardScheduler:
 
     def count(self, index: int, node: str) -> None:
         """Complete a call with its stored reply."""
-        del node
         forward = self._forwards[index]
         assert forward.reply is not None, "Count follows the reply it counts"
+        if forward.observer is not None:
+            forward.observer.add(*facts_of(forward.reply, self._fleet.names[node]))
+            forward.observer.truncated += forward.reply.observed is not None and forward.reply.observed.truncated
         if not forward.outcome.done():
             forward.outcome.set_result(forward.reply)
 

@@ -15,12 +15,8 @@ from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy_provider import PREFIX, is_registered
+from meshnode.programs.tasks.observation import SAMPLING
 
-#: The allowlist of settings that affect a response.
-SAMPLING = {
-    "temperature", "max_tokens", "max_completion_tokens", "top_p", "top_k", "min_p", "n", "stop", "seed",
-    "presence_penalty", "frequency_penalty", "rollout_id", "logprobs", "top_logprobs", "reasoning_effort", "verbosity",
-}  # fmt: skip
 #: Where and how to connect; each node has its own.
 CONNECTION = {
     "api_key", "api_base", "base_url", "headers", "extra_headers", "timeout", "api_version", "azure_ad_token_provider",

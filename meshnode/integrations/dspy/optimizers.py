@@ -13,28 +13,40 @@ import functools
 import math
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import dspy
 from dspy.evaluate import EvaluationResult
 
+from meshnode.evaluation.options import EVALUATE, check_options
 from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy.evaluation_store import EvaluationRecord
+from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 
 
 class MeshEvaluate(dspy.Evaluate):
-    """A `dspy.Evaluate`; `partial` is its last result, also if that evaluation was interrupted."""
+    """A `dspy.Evaluate`; `partial` is its last result, also if that evaluation was interrupted.
+
+    With `mesh_id`, each evaluation is stored as a run of that mesh, under `name`. `run` is the last one's id.
+    """
 
     def __init__(
         self,
         *,
+        mesh_id: str | None = None,
+        name: str | None = None,
         mesh_threads: Callable[[], int | None] = lambda: None,
         mesh_slots: Callable[[], int] | None = None,
         **options: Any,
     ) -> None:
         """The thread count is `num_threads`, else `mesh_threads()`, else `mesh_slots()` plus a quarter, else DSPy's."""
         super().__init__(**options)
+        check_options(EVALUATE, {"name": name})
         self.partial: Any = None
+        self.run: str | None = None
+        self._mesh_id, self._name = mesh_id, name
         self._mesh_threads = mesh_threads
         self._mesh_slots = mesh_slots
 
@@ -51,16 +63,24 @@ class MeshEvaluate(dspy.Evaluate):
                 num_threads = slots + max(1, slots // 4)  # the extra threads hide the round trip to a node
         done: dict[int, tuple[Any, Any, Any]] = {}
         recording = _recording_metric(metric, done) if metric is not None else None
-        self.partial = None
+        self.partial = self.run = None
+        record = None
+        if self._mesh_id is not None and metric is not None:
+            record = EvaluationRecord(program, metric, self._mesh_id, self._name)
         try:
-            self.partial = super().__call__(
-                program, metric=recording, devset=devset, num_threads=num_threads, **options
-            )
+            with nullcontext() if record is None else dspy.context(**{OBSERVER_SETTING: record.observer}):
+                self.partial = super().__call__(
+                    program, metric=recording, devset=devset, num_threads=num_threads, **options
+                )
         except BaseException:
             rows = [done[id(example)] for example in devset or [] if id(example) in done]
             score = round(100 * sum(row[2] for row in rows) / len(rows), 2) if rows else 0.0
             self.partial = EvaluationResult(score=score, results=rows)
+            if record is not None and rows:
+                self.run = record.save(rows, complete=False)
             raise
+        if record is not None:
+            self.run = record.save([done.get(id(example), (example,)) for example in devset], complete=True)
         return self.partial
 
 

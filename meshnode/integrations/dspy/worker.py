@@ -29,10 +29,12 @@ from meshnode.integrations.dspy.lm_serialization import as_models, check_samplin
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy
 from meshnode.integrations.dspy.structure import classes_of, named_predictors, submodules
-from meshnode.integrations.dspy_provider import SETTING
+from meshnode.integrations.dspy_provider import PREFIX, SETTING
+from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
+from meshnode.programs.tasks.observation import current_observer, fact
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
@@ -119,12 +121,19 @@ class ServedProgram:
 
     def _minimal_context(self) -> Any:
         """Return the DSPy context for a run that records only its result."""
-        counted = {
+        counted: dict[str, Any] = {
             "usage_tracker": MetricsUsageTracker(),
             "callbacks": _callbacks_with(FailureCallback()),
             SETTING: running_here.get(),
         }
-        return dspy.context(lm=self._default_model(), trace=[], disable_history=True, **counted)
+        lm = self._default_model()
+        if (observer := current_observer.get()) is not None:
+            counted[OBSERVER_SETTING] = observer
+            if observer.model:
+                lm = lm or dspy.LM(PREFIX + observer.model)
+            elif lm is not None:
+                observer.add(fact("lm", "", lm.model))
+        return dspy.context(lm=lm, trace=[], disable_history=True, **counted)
 
     def _serve(self, call: Any) -> Any:
         if type(call) is not dict or not _CALL <= call.keys() <= _CALL | _OPTIONAL_KEYS:

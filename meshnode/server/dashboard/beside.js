@@ -29,13 +29,22 @@ function drawComparison(found) {
     ["95 % interval", `${found.low.toFixed(2)} to ${found.high.toFixed(2)}`], ["better", String(found.better)], ["worse", String(found.worse)],
     ["examples", `${found.pairs}${found.only_first + found.only_second ? ` of ${found.pairs + found.only_first + found.only_second}` : ""}`],
     ...(found.infrastructure_failed ? [["left out: infrastructure failures", String(found.infrastructure_failed)]] : []),
+    ...(found.duplicates ? [["duplicates, no further evidence", String(found.duplicates)]] : []),
+    ...(typeof found.p_value === "number" ? [["exact test", `p = ${found.p_value.toPrecision(2)}`]] : []),
   ]);
+  // Nodes of earlier releases send neither field.
+  const conditions = Object.entries(found.conditions ?? {}).map(([name, values]) => [name, values.map(isolate).join(" → ")]);
+  $("versus-conditions").hidden = !conditions.length;
+  $("versus-conditions-list").replaceChildren(fieldsOf(Object.fromEntries(conditions)));
+  const mixed = (found.mixed ?? []).flatMap((changes, i) => (changes.length ? [`Run ${found.runs[i].run_id} is mixed: ${changes.map(isolate).join("; ")}.`] : []));
+  $("versus-mixed").hidden = !mixed.length;
+  setText($("versus-mixed"), mixed.join(" "));
   set($("versus-chart"), "hidden", differ.length > 0);
   if (!differ.length) {
     drawInterval(found);
     addEventListener("resize", () => drawInterval(found));
   }
-  const alike = before.program === after.program ? "No differences: both runs had the same state." : "The programs differ, but their states are identical.";
+  const alike = before.program === after.program ? "Both runs had the same state." : "The programs differ, but their states are identical.";
   $("versus-diff").replaceChildren(...(found.diff.length ? found.diff.slice(2).map((line) => make("span", { class: { "+": "plus", "-": "minus", "@": "soft" }[line[0]] }, `${line}\n`)) : [alike]));
   $("versus-changed").hidden = differ.length > 0;
   setText($("versus-changed"), found.changed.length ? `${found.better + found.worse} rows changed, worst first` : "No rows changed.");

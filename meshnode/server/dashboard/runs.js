@@ -44,9 +44,11 @@ async function showList() {
   };
   $("compare").hidden = $("compare-how").hidden = runs.length < 2;
   offer();
+  const urlOf = (one) => addressOf(one.run_id, nodes.size > 1 ? one.node : "");
   const draw = () => {
     const wanted = $("find-run").value.trim().toLowerCase();
-    const shown = runs.filter((one) => !wanted || [one.program, one.kind, runStatusOf(one), one.by, one.metric, one.run_id, one.node_name].join(" ").toLowerCase().includes(wanted));
+    const shown = runs.filter((one) => !wanted || [one.program, one.kind, runStatusOf(one), one.by, one.metric, one.run_id, one.node_name, one.name, one.model].join(" ").toLowerCase().includes(wanted));
+    drawTradeoff(shown, urlOf);
     sync($("run-rows"), shown, (one) => one.run_id, (one) => {
       const box = make("input", { type: "checkbox", "aria-label": `Compare ${one.run_id}` });
       box.addEventListener("change", () => {
@@ -56,14 +58,14 @@ async function showList() {
       });
       // On narrow screens, data-says labels the value in place of the column heading.
       const cell = (name, says = null, ...inside) => make("td", { class: name, "data-says": says }, ...inside);
-      return make("tr", {}, cell("", null, box), cell("name", null, make("a", { href: addressOf(one.run_id, nodes.size > 1 ? one.node : "") }, one.program)), cell("n value"), cell("n", "examples"), cell("nowrap", null, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), cell("soft", "metric"), cell("n soft", "started"), cell("soft", "by"), cell("soft", "on"), cell("soft", null, make("code")));
+      return make("tr", {}, cell("", null, box), cell("name", null, make("a", { href: urlOf(one) }, one.program), make("span", { class: "soft" }, [one.name, one.model].filter(Boolean).map((label) => ` · ${label}`).join(""))), cell("n value"), cell("n", "examples"), cell("nowrap", null, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), cell("soft", "metric"), cell("n soft", "started"), cell("soft", "by"), cell("soft", "on"), cell("soft", null, make("code")));
     }, (row, one) => {
       const [box, , score, examples, state, metric, begun, by, at, id] = row.children;
       box.firstChild.checked = picked.includes(one); // filtering recreates the checkbox
       setText(score, one.score === null ? "–" : one.score.toFixed(2));
       setText(examples, one.examples === null ? "–" : formatNumber(one.examples));
       set(state, "data-state", { done: "alive", running: "opening", failed: "dead" }[runStatusOf(one)]);
-      setText(state.lastChild, one.kind === "evaluation" ? runStatusOf(one) : `${one.kind}, ${runStatusOf(one)}`);
+      setText(state.lastChild, [one.kind !== "evaluation" && one.kind, runStatusOf(one), one.mixed && "mixed"].filter(Boolean).join(", "));
       setText(metric, one.metric ?? "");
       setText(begun, ago(one.created * 1000));
       setText(by, one.by ?? "");
@@ -72,6 +74,7 @@ async function showList() {
     });
   };
   $("find-run").addEventListener("input", draw);
+  addEventListener("resize", draw);
   $("compare").addEventListener("click", () => {
     const [before, after] = [...picked].sort((a, b) => a.created - b.created);
     location.href = comparisonUrl(before.run_id, after.run_id, nodes.size > 1 ? before.node : "");
@@ -100,9 +103,9 @@ async function showRun(id) {
   rows.onOpen = async (index) => {
     const [row] = await request(`/runs/${id}/rows`, { at: index, trial, whole: 1 });
     if (!row) return;
-    const parts = [["Input", row.input], ...(row.error ? [[row.error.said, row.error.traceback || "no traceback"]] : []), ["Output", row.output], ...row.steps.map(([name, inputs, outputs], i) => [`Step ${i + 1}: ${name}`, { in: readable(inputs), out: readable(outputs) }])];
+    const parts = [["Input", row.input], ...(row.error ? [[row.error.said, row.error.traceback || "no traceback"]] : []), [row.truncated ? "Output, truncated by max_tokens" : "Output", row.output], ...(row.feedback ? [["Feedback", row.feedback]] : []), ...row.steps.map(([name, inputs, outputs], i) => [`Step ${i + 1}: ${name}`, { in: readable(inputs), out: readable(outputs) }])];
     const asked = formatModelUsage(row.models);
-    showRow(`Example ${row.index}`, [["score", isScored(run) ? scoreText(row.score) : "–"], ["time", seconds(row.seconds)], ["node", row.node || "–"], ["finished", row.at ? new Date(row.at * 1000).toLocaleString() : "–"], ...(asked ? [["models", asked]] : [])], parts);
+    showRow(`Example ${row.index}`, [["score", isScored(run) ? scoreText(row.score) : "–"], ...Object.entries(row.scores ?? {}).map(([name, score]) => [`score ${name}`, scoreText(score)]), ["time", seconds(row.seconds)], ["node", row.node || "–"], ["finished", row.at ? new Date(row.at * 1000).toLocaleString() : "–"], ...(asked ? [["models", asked]] : [])], parts);
   };
 
   const select = () => {
@@ -184,7 +187,7 @@ function labelRow(element, index, row) {
   set(element, "aria-label", row ? `Example ${index}, score ${scoreText(score)}: ${row.input ?? ""}; expected ${row.wanted || "not specified"}; ${row.error ?? row.output ?? ""}` : `Example ${index}`);
   setText(input, row?.input ?? "");
   setText(wanted, row?.wanted ?? "");
-  setText(output, row ? row.error ?? row.output ?? "" : "…");
+  setText(output, row ? `${row.truncated ? "[truncated] " : ""}${row.error ?? row.output ?? ""}` : "…");
 }
 
 function drawAbout(run) {
@@ -197,6 +200,11 @@ function drawAbout(run) {
   const displayed = [["score", isScored(run) ? run.score.toFixed(2) : "–"]];
   if (run.trials.length) displayed.push(["baseline", String(run.summary.base_score ?? "–")], ["trials", String(run.trials.length)]);
   else displayed.push(["examples", formatNumber(run.done)], ["failed", String(run.failed)]);
+  if (isScored(run) && run.interval) displayed.push(["95 % interval", run.interval.map((bound) => bound.toFixed(2)).join(" to ")]);
+  for (const [name, score] of Object.entries(run.summary.scores ?? {})) displayed.push([`score ${name}`, score.toFixed(2)]);
+  if (run.summary.truncated) displayed.push(["truncated by max_tokens", String(run.summary.truncated)]);
+  if (run.summary.latency_s?.median) displayed.push(["median latency", seconds(run.summary.latency_s.median)]);
+  if (run.name) displayed.push(["name", run.name]);
   if (run.summary.infrastructure_failed) displayed.push(["infrastructure failures", String(run.summary.infrastructure_failed)]);
   displayed.push(["metric", run.metric ?? "–"], ["duration", run.summary.seconds === undefined ? "–" : seconds(run.summary.seconds)], ["started", new Date(run.created * 1000).toLocaleString()]);
   if (run.by) displayed.push(["by", run.by]);
@@ -204,6 +212,10 @@ function drawAbout(run) {
   if (run.models?.length) displayed.push(["models", formatModelUsage(run.models)]); // older releases do not send this field
   if (run.summary.nodes) displayed.push(["nodes", String(Object.keys(run.summary.nodes).length)]);
   drawStats($("about-figures"), displayed);
+  $("about-mixed").hidden = !run.mixed;
+  setText($("about-mixed"), run.mixed ? `This result is mixed. During the run, this changed: ${run.mixed.map(isolate).join("; ")}` : "");
+  $("about-conditions").hidden = !Object.keys(run.conditions ?? {}).length;
+  $("about-conditions-list").replaceChildren(fieldsOf(run.conditions ?? {}));
   $("about-program").hidden = run.state_of_program === null;
   setText($("about-text"), pretty(run.state_of_program));
 }

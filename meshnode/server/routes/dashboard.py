@@ -38,6 +38,7 @@ _SCRIPTS = (
     "rows.js",
     "trials.js",
     "beside.js",
+    "tradeoff.js",
     "runs.js",
 )
 _FILES = {

@@ -39,10 +39,9 @@ class SubmitOptions(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown
     """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimisation."""
 
     program: str
-    metric: str
+    metric: str | list[str]
     state: dict[str, Any] | None = None
     tags: dict[str, str] | None = None
-    name: str | None = None
     by: str | None = None
     optimize: dict[str, Any] | None = None
 
@@ -92,7 +91,7 @@ class DetachedRunRoutes:
             given: SubmitOptions = from_json(await anext(body.lines(), b""), SubmitOptions)
         except UNDECODABLE as error:
             raise InvalidInput(f"line 1, the options: {error}; send at least {{program, metric}}") from None
-        options = {name: getattr(given, name) for name in ("metric", "state", "tags", "name", "by")} | given.overrides()
+        options = {name: getattr(given, name) for name in ("metric", "state", "tags", "by")} | given.overrides()
         if given.optimize is None:
             return await self._node.detached.evaluate(given.program, read_examples(body), **options)
         try:  # strings would be read as paths on this node
@@ -148,7 +147,7 @@ class DetachedRunRoutes:
                     if len(chunk) >= CHUNK_BYTES:
                         yield bytes(chunk)
                         chunk.clear()
-            summary = {name: value for name, value in result.to_json().items() if name != "results"}
+            summary = result.summary() if isinstance(result, EvaluationResult) else result.to_json()
             yield bytes(chunk) + to_json({"result": summary}) + b"\n"
         except MeshError as error:
             yield to_json(error_body(error.code, str(error))) + b"\n"

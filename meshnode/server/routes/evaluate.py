@@ -46,7 +46,7 @@ class Options(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown_field
     """
 
     program: str
-    metric: str
+    metric: str | list[str]
     state: dict[str, Any] | None = None
     keep: bool = False
     run: str | None = None
@@ -116,6 +116,8 @@ class EvaluateEndpoint:
             message = f"{type(error).__name__} in the evaluation; see the node's log"
             return 500, {"error": {"code": "internal", "message": message}}
         payload = result.to_json() if hasattr(result, "to_json") else result
+        if streamed and hasattr(result, "summary"):
+            payload = result.summary()
         if streamed:
             payload.pop("results", None)
         return 200, {"result": payload}

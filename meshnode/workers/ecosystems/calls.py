@@ -43,6 +43,7 @@ from meshnode.errors import (
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Member, Mesh
 from meshnode.programs.roles import COORDINATOR, MONITOR, Group, Role
+from meshnode.programs.tasks.result import Observed
 from meshnode.recovery import Category, RetryCondition
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.messages import CallRole, RoleReply, RunRole
@@ -73,6 +74,7 @@ class RoleRun:
     outputs: bytes = b""
     error: str = ""
     account: Account | None = None
+    observed: Observed | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -129,7 +131,7 @@ class EcosystemCalls:
             self._notify_monitor(group, call, reply, failure, loop.time() - began)
         account = _account_of(call.records) if task.accounted else None
         seconds = loop.time() - began
-        return TaskReply(reply.prediction, reply.score, reply.error, seconds, reply.worker, reply.version, account)
+        return replace(reply, seconds=seconds, account=account, in_line=1, observed=_observed_in(call.records))
 
     async def call_role(self, message: CallRole, __: Caller) -> RoleReply:
         """Handle a call from one role to another, reusing the result if it is a replay."""
@@ -212,6 +214,8 @@ class EcosystemCalls:
             state=to_json(own) if (own := state_of(state, role)) else None,
             metric=task.metric if outermost else None,
             depth=task.depth,
+            options=task.options,
+            variables=task.variables if task.options is not None and task.options.is_pinned else None,
             user=task.user,
         )
         try:
@@ -222,7 +226,7 @@ class EcosystemCalls:
             raise
         finally:
             record.seconds = loop.time() - record.began
-        record.outputs, record.account = reply.prediction, reply.account
+        record.outputs, record.account, record.observed = reply.prediction, reply.account, reply.observed
         record.usd = cost_of(reply.account)
         record.error = f"{reply.error.type}: {reply.error.message}" if reply.error is not None else ""
         return reply, record
@@ -337,6 +341,14 @@ def _key_of(role: Role, inputs: bytes) -> bytes:
 
 def _wanted(role: Role) -> str:
     return f" (tagged {', '.join(f'{key}={value}' for key, value in role.tags.items())})" if role.tags else ""
+
+
+def _observed_in(records: Iterable[RoleRun]) -> Observed | None:
+    """Merge what all role runs of a call used."""
+    if not (parts := [one.observed for one in records if one.observed is not None]):
+        return None
+    facts = tuple(dict.fromkeys(fact for part in parts for fact in part.facts))
+    return Observed(facts, any(part.truncated for part in parts), parts[0].files)
 
 
 def _account_of(record: Iterable[RoleRun]) -> Account:

@@ -8,6 +8,7 @@ import msgspec
 
 from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.mesh import Request
+from meshnode.programs.tasks.observation import TaskOptions
 
 
 class RunRole(Request[TaskReply], array_like=True, frozen=True):
@@ -31,6 +32,8 @@ class RunRole(Request[TaskReply], array_like=True, frozen=True):
     metric: str | None = None
     depth: int = 0
     user: str = ""
+    options: TaskOptions | None = None
+    variables: bytes | None = None
 
 
 class RoleReply(msgspec.Struct, array_like=True, frozen=True):

@@ -20,6 +20,7 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.programs.roles import Group, Role, leaves
+from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.ecosystems.messages import RunRole
 from meshnode.workers.ecosystems.statistics import RoleStatistics
@@ -154,10 +155,14 @@ class RoleProcesses:
             session=f"{owner}/{message.part}",
             depth=message.depth,
             accounted=True,
+            user=message.user,
+            options=message.options,
+            variables=message.variables,
             trace=trace,
         )
         try:
-            result = await local.pool.run(task)
+            with applying_cache_option(message.run_id, message.options):
+                result = await local.pool.run(task)
         except NoWorker as error:
             local.figures.lost()
             raise Unreachable(str(error)) from None

@@ -1,0 +1,81 @@
+"""runs rescore: score a stored run's predictions again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from meshnode.cli.dataset_options import metrics_option
+from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_pairs, reserve_stdout
+from meshnode.cli.temporary_node import temporary_node_options
+
+
+@click.command()
+@click.argument("run")
+@metrics_option
+@click.option("--name", metavar="NAME", help="A name for the new run, to use instead of its id.")
+@click.option(
+    "--budget-usd", "budget", metavar="USD", type=click.FloatRange(0, min_open=True), help="The most a judge may spend."
+)
+@click.option("--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…")
+@temporary_node_options("score")
+@node_option
+@json_option
+def rescore(
+    run: str,
+    metrics: tuple[str, ...],
+    name: str | None,
+    budget: float | None,
+    url: str | None,
+    app: str | None,
+    seed: tuple[str, ...],
+    key_file: Path | None,
+    node: str | None,
+    as_json: bool,
+) -> None:
+    """Score a run's stored predictions with other metrics.
+
+    The program is not called, and the result is a new run. Built-in metrics need no node. An app's metrics run on the
+    mesh, or here with --app.
+    """
+    import msgspec
+
+    from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
+    from meshnode.cli.evaluate import exit_by_score
+    from meshnode.cli.run_rows import format_failed, format_spend, print_warnings, score_pairs
+    from meshnode.cli.temporary_node import temporary_node_config
+    from meshnode.evaluation.metrics import is_built_in
+    from meshnode.evaluation.rescoring import score_here
+    from meshnode.evaluation.results import Row, Spent, row_from_json
+    from meshnode.runs import load
+
+    config = temporary_node_config(app, seed, key_file) if app or seed else None
+    options = {"metric": list(metrics), "predictions": True, "budget": budget}
+
+    def score_in_workers(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
+        def take(fields: dict[str, Any]) -> None:
+            on_row(row_from_json(fields))
+
+        if config is not None:
+            scored = evaluate_in_process(stored.program, inputs, options, config, False, take)
+        else:
+            scored = evaluate_on_node(stored.program, inputs, options, node, False, take)
+        spent: Spent | None = msgspec.convert(scored.get("spent"), Spent | None)
+        return spent
+
+    reserve_stdout()
+    with load(run, runs=url, node=node if url is None else None) as stored:
+        score = score_here(metrics) if config is None and all(map(is_built_in, metrics)) else score_in_workers
+        result = stored.rescore_with(score, metrics, name=name).summary()
+    if as_json:
+        print_json({**result, "rescored_from": stored.run_id})
+    else:
+        spent = {"spent": format_spend(result["spent"])} if "spent" in result else {}
+        counts = {"examples": result["examples"], "failed": format_failed(result)}
+        print_pairs({**score_pairs(result), **counts, **spent, "run": result["run"]})
+    print_warnings(result)
+    exit_by_score([result], None)

@@ -1,0 +1,65 @@
+"""Fixes the variables and the default state, and checks the model of a run that starts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Any
+
+import structlog
+
+from meshnode.core.serialization import unpack
+from meshnode.core.task_context import TaskContext
+from meshnode.core.text.suggestions import did_you_mean
+from meshnode.errors import NoLeader, UnknownMethod
+from meshnode.evaluation.promoted_state import AS_BUILT, Promotion, starting_promotion
+from meshnode.mesh import Mesh
+from meshnode.models.advertisements import GetOffers
+from meshnode.state.variables import Variables
+
+log = structlog.get_logger("meshnode.evaluation")
+
+PINNED = "pinned_variables"  # the run setting that holds their values
+OFFERS_S = 2.0  # a node that has just joined may not know the models yet
+
+
+class Pins:
+    """Reads the mesh's current values for a run to keep."""
+
+    def __init__(self, mesh: Mesh, variables: Variables) -> None:
+        self._mesh = mesh
+        self._variables = variables
+
+    async def variables(self) -> dict[str, Any]:
+        """Return the values after all acknowledged writes, with those of the caller's session. Raises NoLeader."""
+        await self._variables.state.barrier("linearizable")
+        context = TaskContext()
+        await context.ready()
+        session = context.task_fields().get("variables")
+        return self._variables.all() | (unpack(session) if session else {})
+
+    async def promotion(self, program: str) -> Promotion:
+        """Return a program's promoted version. Evaluation needs no quorum, so an unknown one is only a warning."""
+        try:
+            return await starting_promotion(self._mesh, program)
+        except NoLeader:
+            log.warning(f"evaluating {program!r} as built: without a leader, its promoted state is unknown")
+            return AS_BUILT
+
+
+async def require_model(mesh: Mesh, model: str) -> None:
+    """Raise UnknownMethod unless a node offers the model."""
+    deadline = asyncio.get_running_loop().time() + OFFERS_S
+    while True:
+        names = {offer.model for node in await mesh.request(mesh.me.node_id, GetOffers()) for offer in node.offers}
+        if model in names:
+            return
+        if asyncio.get_running_loop().time() > deadline:
+            raise unknown_model(model, names)
+        await asyncio.sleep(0.1)
+
+
+def unknown_model(model: str, names: Collection[str]) -> UnknownMethod:
+    """Build the error for a model that is not among the mesh's."""
+    hint = did_you_mean(model, names, end=" ")
+    return UnknownMethod(f"the mesh has no model {model!r}; {hint}it has: {', '.join(sorted(names)) or 'none'}")

@@ -1,0 +1,125 @@
+"""Scores a stored run's predictions with other metrics, as a new run. The program is not called."""
+
+from __future__ import annotations
+
+import time
+from base64 import b64encode
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from msgspec.structs import replace
+
+from meshnode.core.serialization import unpack
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.evaluation.dataset import packed_pair
+from meshnode.evaluation.journal import KIND, METRICS, PAGE, metric_settings, user_at_host
+from meshnode.evaluation.metric_results import Metrics, measure, resolve
+from meshnode.evaluation.results import EvaluationResult, Row, Spent
+from meshnode.evaluation.row_aggregator import RowAggregator
+from meshnode.evaluation.store.pruning import AUTOSAVED
+from meshnode.evaluation.store.run_liveness import RunHeartbeat
+from meshnode.evaluation.store.runs import NAME, Finished, Run, Runs
+from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
+from meshnode.programs.tasks.result import TaskError
+
+#: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
+#: Returns what the metrics spent.
+Score: TypeAlias = Callable[[Iterable[Mapping[str, Any]], Callable[[Row], None]], Spent | None]
+
+
+def score_here(metrics: Metrics) -> Score:
+    """Return a scorer that runs functions and built-in metrics in this thread. Raises UnknownMethod."""
+    functions = resolve(metrics)
+
+    def score(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> None:
+        for index, given in enumerate(inputs):
+            example, prediction = packed_pair(given, index)
+            try:
+                value, details = measure(functions, unpack(example), unpack(prediction))
+            except Exception as error:
+                on_row(Row(index, 0.0, error=TaskError.from_exception(error)))
+            else:
+                on_row(Row(index, value).with_details(details))
+
+    return score
+
+
+def rescore(
+    source: Run,
+    rows: Iterable[Finished],
+    state: bytes | None,
+    store: Runs,
+    metrics: Metrics,
+    score: Score,
+    name: str | None,
+) -> EvaluationResult:
+    """Store the rescored rows as a new run, and return its result without rows. Blocks. A failure leaves no run."""
+    if source.kind != KIND:
+        raise InvalidInput(f"run {source.run_id} is of kind {source.kind!r}; only evaluations can be rescored")
+    dropped = (METRICS, NAME, AUTOSAVED, "detached")
+    settings = {key: value for key, value in source.settings.items() if key not in dropped}
+    settings |= {**metric_settings(metrics), "by": user_at_host(), "rescored_from": source.run_id}
+    run = store.create_run(source.program, settings=settings | ({NAME: name} if name else {}))
+    heartbeat, writer = RunHeartbeat(store, run.run_id), _Writer(store, run.run_id)
+    try:
+        if state is not None:
+            store.checkpoint(run.run_id, 0, state)
+        spent = score(writer.inputs(rows), writer.take)
+        result = replace(writer.finish(source), spent=spent, name=name, model=settings.get("model"))
+    except BaseException:
+        heartbeat.end()
+        with suppress(MeshError):  # the first error says more
+            store.delete_run(run.run_id)
+        raise
+    heartbeat.end()
+    store.end_run(run.run_id, "done" if result.complete else "stopped", result.summary())
+    return result
+
+
+class _Writer:
+    """Feeds stored rows to a scorer, and stores them with their new scores. The two may run in different threads."""
+
+    def __init__(self, store: Runs, run_id: str) -> None:
+        self._store = store
+        self._run_id = run_id
+        self._pending: deque[tuple[Finished, bool]] = deque()  # each with whether it has a prediction to score
+        self._batch: list[Finished] = []
+        self._tally = RowAggregator(keep=False, on_row=None, now=time.monotonic())
+
+    def inputs(self, rows: Iterable[Finished]) -> Iterator[dict[str, str]]:
+        has_any = False
+        for finished in rows:
+            example, prediction = packed_values(finished)
+            if prediction is not None and not example:
+                raise InvalidInput("release 0.1.0 stored this run without its examples; evaluate it again")
+            self._pending.append((finished, prediction is not None))
+            if prediction is not None:
+                has_any = True
+                yield {"example": b64encode(example).decode(), "prediction": b64encode(prediction).decode()}
+        if not has_any:
+            raise InvalidInput("this run has no predictions to score; `meshnode runs show --failed` shows its errors")
+
+    def take(self, scored: Row) -> None:
+        while not (first := self._pending.popleft())[1]:
+            self._add(first[0])
+        self._add(with_scores(first[0], scored))
+
+    def finish(self, source: Run) -> EvaluationResult:
+        for finished, _ in self._pending:
+            self._add(finished)
+        self._store.add_finished(self._run_id, self._batch)
+        result = self._tally.result(
+            time.monotonic(), "local", retries=0, hedges=0, complete=source.state == "done", run=self._run_id
+        )
+        return replace(result, cost_usd=(source.summary or {}).get("cost_usd"))  # of the predictions
+
+    def _add(self, finished: Finished) -> None:
+        row = replace(to_row(finished, 0, with_prediction=False), index=self._tally.done)  # the source may have gaps
+        self._tally.statistics.conditions.add(row.facts or ())
+        self._tally.accept(row, finished.digest)
+        self._batch.append(finished)
+        if len(self._batch) >= PAGE:
+            self._store.add_finished(self._run_id, self._batch)
+            self._batch = []

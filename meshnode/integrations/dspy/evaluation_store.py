@@ -1,0 +1,88 @@
+"""Stores the outcome of `mesh.Evaluate` as an ordinary run."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import structlog
+from msgspec.structs import replace
+
+from meshnode.core.serialization import pack
+from meshnode.errors import MeshError
+from meshnode.evaluation.autosave import autosave_settings
+from meshnode.evaluation.conditions import measurement_warnings
+from meshnode.evaluation.dataset import digest_of, fields_of
+from meshnode.evaluation.journal import run_settings
+from meshnode.evaluation.metric_results import measure
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.row_aggregator import RowAggregator
+from meshnode.evaluation.store.buffered_writer import Autosave
+from meshnode.evaluation.store.runs import MESH, NAME
+from meshnode.evaluation.stored_row import RowMetadata, to_finished
+from meshnode.evaluation.table_export import plain
+from meshnode.integrations.dspy.compiled_state import state_of
+from meshnode.integrations.dspy.proxy import program_of
+from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
+from meshnode.programs.tasks.result import TaskError
+
+log = structlog.get_logger("meshnode.dspy")
+
+_FAILED = TaskError("Error", "the program or the metric raised; DSPy has logged the exception")
+
+
+class EvaluationRecord:
+    """One call of `mesh.Evaluate`. `observer` collects the conditions of all its forwards."""
+
+    def __init__(self, program: Any, metric: Any, mesh_id: str, name: str | None) -> None:
+        self.observer = TaskObserver(TaskOptions())
+        self._program = program_of(program) or getattr(program, "__name__", type(program).__name__)
+        self._state: bytes | None = None
+        with suppress(MeshError, AttributeError):  # not serializable, or a plain function
+            self._state = state_of(program)
+        self._settings = {MESH: mesh_id, **run_settings(metric, self._state), **autosave_settings()}
+        self._settings |= {NAME: name} if name else {}
+        self._name = getattr(metric, "__name__", "metric")
+        self._tally = RowAggregator(keep=False, on_row=None, now=time.monotonic())
+
+    def save(self, outcomes: Sequence[tuple[Any, Any, Any] | tuple[Any]], *, complete: bool) -> str:
+        """Store (example, prediction, score) for each row, or (example,) if it failed. Returns the run's id."""
+        facts, rows = tuple(self.observer.facts), []
+        self._tally.statistics.conditions.add(facts)
+        for index, (example, *scored) in enumerate(outcomes):
+            row = self._scored(index, *scored) if scored else Row(index, 0.0, error=_FAILED)
+            packed = pack(_serializable(example))
+            self._tally.accept(row, digest_of(packed))
+            metadata = RowMetadata(example=packed, at=time.time())
+            rows.append(to_finished(replace(row, facts=() if index else facts), digest_of(packed), 0, metadata))
+        store = Autosave()
+        run_id = store.create_run(self._program, settings=self._settings).run_id
+        result = self._tally.result(time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run_id)
+        summary = replace(result, nodes={}, truncated=min(self.observer.truncated, len(rows))).summary()
+        if self._state is not None:
+            store.checkpoint(run_id, 0, self._state)
+        store.add_finished(run_id, rows)
+        store.end_run(run_id, "done" if complete else "stopped", summary)
+        store.close()
+        for warning in filter(None, [*measurement_warnings(summary), store.problem]):
+            log.warning(warning)
+        return run_id
+
+    def _scored(self, index: int, prediction: Any, result: Any) -> Row:
+        row = Row(index, 0.0, _serializable(prediction))
+        try:
+            score, details = measure({self._name: lambda *_: result}, None, None)
+        except (TypeError, ValueError) as error:
+            return replace(row, error=TaskError.from_exception(error))
+        return replace(row, score=score).with_details(details)
+
+
+def _serializable(value: Any) -> Any:
+    fields = dict(fields_of(value) or {"output": value})
+    try:
+        pack(fields)
+    except MeshError:
+        return plain(fields)
+    return fields

@@ -1,0 +1,96 @@
+"""Applies an evaluation's options to DSPy's model requests, and records them.
+
+A program can get its model from `@app.lm`, a predictor, `dspy.configure` or `dspy.context`, and callbacks cannot change
+a request. So this wraps `dspy.BaseLM.__call__` and `acall`. Outside an evaluation the wrappers do nothing.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import logging
+from typing import Any
+
+import dspy
+
+from meshnode.integrations.dspy_provider import PREFIX
+from meshnode.programs.tasks.observation import SAMPLING, TaskObserver, current_observer
+
+#: The DSPy setting that takes the observer to DSPy's threads. The "_" prefix keeps it local.
+OBSERVER_SETTING = "_mesh_observer"
+
+
+def observer_here() -> TaskObserver | None:
+    """Return the observer of the evaluation that this code runs for."""
+    found: TaskObserver | None = current_observer.get() or dspy.settings.get(OBSERVER_SETTING)
+    return found
+
+
+@functools.cache
+def observe_requests() -> None:
+    """Install the wrappers, once."""
+    call, acall = dspy.BaseLM.__call__, dspy.BaseLM.acall
+
+    @functools.wraps(call)
+    def observed_call(self: Any, *args: Any, **options: Any) -> Any:
+        if (observer := observer_here()) is None:
+            return call(self, *args, **options)
+        lm, args, options = _prepare(observer, self, args, options)
+        return _record(observer, lm, call(lm, *args, **options))
+
+    @functools.wraps(acall)
+    async def observed_acall(self: Any, *args: Any, **options: Any) -> Any:
+        if (observer := observer_here()) is None:
+            return await acall(self, *args, **options)
+        lm, args, options = _prepare(observer, self, args, options)
+        return _record(observer, lm, await acall(lm, *args, **options))
+
+    dspy.BaseLM.__call__, dspy.BaseLM.acall = observed_call, observed_acall
+    logging.getLogger("dspy.clients.lm").addFilter(_note_truncation)
+
+
+def _prepare(
+    observer: TaskObserver, lm: Any, args: tuple[Any, ...], options: dict[str, Any]
+) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
+    """Return the model and arguments to call instead."""
+    if observer.model and lm.model != PREFIX + observer.model:
+        sampling = {name: value for name, value in lm.kwargs.items() if name in SAMPLING}
+        lm = _mesh_model(observer.model).copy(cache=lm.cache, **sampling)
+        args = tuple(_readdressed(one, lm.model) for one in args)
+        options = {name: _readdressed(one, lm.model) for name, one in options.items()}
+    if not observer.cache:
+        options = {name: value for name, value in options.items() if name != "cache"}
+        lm = lm.copy(cache=False) if lm.cache else lm
+    config = next((one.config for one in (*args, *options.values()) if _is_request(one)), None)
+    requested = {name: value for name in SAMPLING if (value := getattr(config, name, None)) not in (None, ())}
+    observer.add_request(_name_of(lm), {**lm.kwargs, **options, **requested})
+    return lm, args, options
+
+
+def _record(observer: TaskObserver, lm: Any, response: Any) -> Any:
+    observer.add_response(_name_of(lm), getattr(response, "model", None), getattr(response, "finish_reason", None))
+    return response
+
+
+def _note_truncation(record: logging.LogRecord) -> bool:
+    """A call with a string, or any call in DSPy 3.4, returns only text. Its truncation shows only in this warning."""
+    if "truncated" in str(record.msg) and (observer := observer_here()) is not None:
+        observer.add_response("", None, "length")
+    return True
+
+
+@functools.lru_cache(maxsize=16)  # copies share its connection pool
+def _mesh_model(name: str) -> Any:
+    return dspy.LM(PREFIX + name, num_retries=0)
+
+
+def _is_request(value: Any) -> bool:
+    return dataclasses.is_dataclass(value) and hasattr(value, "model") and hasattr(value, "config")
+
+
+def _readdressed(value: Any, model: str) -> Any:
+    return dataclasses.replace(value, model=model) if _is_request(value) else value
+
+
+def _name_of(lm: Any) -> str:
+    return str(lm.model).removeprefix(PREFIX)

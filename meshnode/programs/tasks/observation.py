@@ -1,0 +1,127 @@
+"""An evaluation's options for one task, and the observer of what the task used: variables, models and settings."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, TypeAlias
+
+import msgspec
+
+from meshnode.core.text.json_text import to_common_json
+
+#: The request fields that affect a response.
+SAMPLING = frozenset({
+    "temperature", "max_tokens", "max_completion_tokens", "top_p", "top_k", "min_p", "n", "stop", "seed",
+    "presence_penalty", "frequency_penalty", "rollout_id", "logprobs", "top_logprobs", "reasoning_effort", "verbosity",
+})  # fmt: skip
+MAX_FACTS = 500  # per task
+
+#: Something that a result depends on: its kind, its name and its value as JSON.
+Fact: TypeAlias = tuple[str, str, str]
+
+
+class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
+    """An evaluation's options for a task. Nodes of earlier releases ignore them.
+
+    model: the mesh model for the program's chat requests. cache: False bypasses all response caches. is_pinned: the
+    task's variables replace the shared ones. metrics: further metrics. prediction: a packed prediction to score,
+    instead of running the program.
+    """
+
+    model: str = ""
+    cache: bool = True
+    is_pinned: bool = False
+    metrics: tuple[str, ...] = ()
+    prediction: bytes | None = None
+
+
+def fact(kind: str, name: str, value: Any) -> Fact:
+    """Build a fact from any value."""
+    return kind, name, to_common_json(value, repr, order="sorted").decode()
+
+
+class TaskObserver:
+    """Collects the facts of one task, from any of its threads. truncated: its responses that hit the token limit."""
+
+    def __init__(self, options: TaskOptions) -> None:
+        self.model = options.model
+        self.cache = options.cache
+        self.facts: dict[Fact, None] = {}
+        self.truncated = 0
+        self._is_scoring = False
+
+    def __deepcopy__(self, _: Any) -> TaskObserver:
+        return self  # DSPy copies its settings for its threads
+
+    def add(self, *facts: Fact) -> None:
+        """Record facts."""
+        if len(self.facts) < MAX_FACTS:
+            self.facts.update(dict.fromkeys(facts))
+
+    def add_request(self, model: str, fields: Mapping[str, Any]) -> None:
+        """Record a model request with its sampling settings."""
+        self.add(fact("models", model, {name: fields[name] for name in SAMPLING if fields.get(name) is not None}))
+
+    def add_response(self, model: str, served_by: Any, finish_reason: Any) -> None:
+        """Record the upstream model that a response names, and whether it was cut off."""
+        if served_by and isinstance(served_by, str):
+            self.add(fact("served_by", model, served_by))
+        if finish_reason == "length" and not self._is_scoring:
+            self.truncated += 1
+
+    def start_scoring(self) -> None:
+        """Mark the end of the program. A judge keeps its own model, and its responses are not answers."""
+        self.model, self._is_scoring = "", True
+
+
+current_observer: ContextVar[TaskObserver | None] = ContextVar("task observer", default=None)
+
+
+class ObservedVariables(Mapping[str, Any]):
+    """A task's variables, which record each value that is read."""
+
+    def __init__(self, values: Mapping[str, Any], observer: TaskObserver) -> None:
+        self._values = values
+        self._observer = observer
+
+    def __getitem__(self, name: str) -> Any:
+        value = self._values[name]
+        self._observer.add(fact("variables", name, value))
+        return value
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return a value. The default is recorded too: a declared variable may not be registered yet."""
+        value = self._values.get(name, default)
+        self._observer.add(fact("variables", name, value))
+        return value
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __repr__(self) -> str:
+        return repr(dict(self))
+
+
+#: The number of tasks in this node's workers, by run id, whose requests bypass the gateway's cache.
+uncached_runs: Counter[str] = Counter()
+
+
+@contextmanager
+def applying_cache_option(run_id: str, options: TaskOptions | None) -> Iterator[None]:
+    """List a run in `uncached_runs` during one of its tasks, if its options ask for that."""
+    if options is None or options.cache:
+        yield
+        return
+    uncached_runs[run_id] += 1
+    try:
+        yield
+    finally:
+        uncached_runs[run_id] -= 1
+        if not uncached_runs[run_id]:
+            del uncached_runs[run_id]

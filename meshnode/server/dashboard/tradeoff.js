@@ -1,0 +1,53 @@
+// Plots the score of comparable runs against their cost, with each score's confidence interval.
+"use strict";
+
+const labelOf = (run) => run.name ?? run.model ?? run.run_id;
+
+// Scores are comparable if the program, metric and data match. Returns such groups, the newest first.
+function comparableGroups(runs) {
+  const groups = new Map();
+  for (const run of runs) {
+    if (run.state !== "done" || run.score === null || typeof run.cost_usd !== "number") continue;
+    const key = JSON.stringify([run.program, run.metric, run.data]);
+    groups.set(key, [...(groups.get(key) ?? []), run]);
+  }
+  return [...groups].filter(([, group]) => group.length > 1);
+}
+
+function drawTradeoff(runs, urlOf) {
+  const groups = comparableGroups(runs), choice = $("tradeoff-group");
+  $("tradeoff").hidden = !groups.length;
+  if (!groups.length) return;
+  sync(choice, groups, ([key]) => key, ([key]) => make("option", { value: key }), (option, [, [run]]) => {
+    setText(option, `${isolate(run.program)} · ${isolate(run.metric ?? "")} · ${formatNumber(run.examples)} examples · data ${run.data?.slice(0, 6)}`);
+  });
+  choice.onchange = () => drawTradeoff(runs, urlOf);
+  const [, shown] = groups.find(([key]) => key === choice.value) ?? groups[0];
+  const chart = $("tradeoff-chart"), width = widthOf(chart, 260);
+  const scores = shown.flatMap((run) => run.interval ?? [run.score]), low = Math.min(...scores), high = Math.max(...scores, low + 1);
+  const most = Math.max(...shown.map((run) => run.cost_usd)) || 1;
+  const x = (cost) => 62 + (cost / most) * (width - 92), y = (score) => 222 - ((score - low) / (high - low)) * 204;
+  chart.replaceChildren();
+  for (const share of [0, 0.5, 1]) {
+    const score = low + share * (high - low);
+    chart.append(
+      make("line", { class: "base", x1: 46, x2: width - 14, y1: y(score), y2: y(score) }),
+      make("text", { class: "mark", x: 40, y: y(score) + 4, "text-anchor": "end" }, score.toFixed(1)),
+      make("text", { class: "mark", x: x(share * most), y: 250, "text-anchor": "middle" }, usd(share * most)),
+    );
+  }
+  const labelled = [];
+  for (const run of [...shown].sort((a, b) => b.score - a.score)) {
+    const isBeaten = shown.some((other) => other.score >= run.score && other.cost_usd <= run.cost_usd && (other.score > run.score || other.cost_usd < run.cost_usd));
+    const [from, to] = run.interval ?? [run.score, run.score], cx = x(run.cost_usd), cy = y(run.score);
+    const text = `${labelOf(run)}: score ${run.score.toFixed(2)}, ${usd(run.cost_usd)}`;
+    const dot = make("circle", { class: isBeaten ? "dot-one" : "dot-best", cx, cy, r: 6, tabindex: 0, role: "link", "aria-label": text }, make("title", {}, text));
+    dot.onclick = () => { location.href = urlOf(run); };
+    dot.onkeydown = (event) => event.key === "Enter" && dot.onclick();
+    chart.append(make("line", { class: "whisker", x1: cx, x2: cx, y1: y(from), y2: y(to) }), dot);
+    if (labelled.some(([left, top]) => Math.abs(left - cx) < 150 && Math.abs(top - cy) < 14)) continue; // it would overlap
+    labelled.push([cx, cy]);
+    const side = cx > width / 2 ? -1 : 1;
+    chart.append(make("text", { class: "mark", x: cx + 10 * side, y: cy + 4, "text-anchor": side > 0 ? "start" : "end" }, truncate(labelOf(run), 24)));
+  }
+}

@@ -1,0 +1,92 @@
+"""Prepares a task's inputs, variables and metrics in a worker, and builds its reply."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Any, TypeAlias
+
+from meshnode.account import AccountRecorder
+from meshnode.core.serialization import unpack
+from meshnode.errors import InvalidInput
+from meshnode.programs.app import App
+from meshnode.programs.tasks.observation import ObservedVariables, TaskObserver, current_observer
+from meshnode.programs.tasks.result import Observed, Scores, TaskError, TaskReply
+from meshnode.state.variable_declarations import guarded
+from meshnode.workers.program_builder import Program
+from meshnode.workers.protocol import FILES_VARIABLE, Task
+
+#: The first metric's score, and the details if there are any.
+Scored: TypeAlias = tuple[float | None, Scores | None]
+#: Scores a prediction; raises what the user's metric raises.
+Metric: TypeAlias = Callable[[Any], Scored]
+
+UNSCORED: Scored = None, None
+
+
+def stored_prediction(task: Task) -> Program | None:
+    """Return a program that only returns the task's prediction, if it has one to score."""
+    if task.options is None or (packed := task.options.prediction) is None:
+        return None
+    return Program(task.program, lambda _inputs: unpack(packed))
+
+
+def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
+    """Return the inputs, the metric, and whether the metric may run on the loop. Raises InvalidInput, UnknownMethod."""
+    if task.metric is not None:  # before the inputs, so that a task without any can check the metric
+        from meshnode.evaluation import metric_results, metrics
+
+        functions = metric_results.resolve(
+            [task.metric, *(task.options.metrics if task.options else ())], metrics.of_app(app)
+        )
+    inputs = unpack(task.inputs)
+    if not isinstance(inputs, Mapping):
+        kind = type(inputs).__name__
+        raise InvalidInput(f"program {task.program!r}: inputs must be a mapping by name, not a {kind}")
+    if task.metric is None:
+        return inputs, None, True
+    # Unpack again, because the program may mutate its inputs.
+    example = unpack(task.example if task.example is not None else task.inputs)
+
+    def score(prediction: Any) -> Scored:
+        if (observer := current_observer.get()) is not None:
+            observer.start_scoring()
+        return metric_results.measure(functions, example, prediction)
+
+    return inputs, score, all(any(one is quick for quick in metrics.IMMEDIATE) for one in functions.values())
+
+
+def task_variables(app: App, task: Task, program: Program, shared: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the variables that a task sees. Its program's state overrides its own, which override the shared ones."""
+    variables = shared
+    if task.options is not None and task.options.is_pinned:
+        variables = MappingProxyType({name: variable.initial for name, variable in app.variables.items()})
+    if task.variables is not None:
+        variables = MappingProxyType({**variables, **unpack(task.variables)})
+    if program.variables:
+        variables = MappingProxyType({**variables, **program.variables})
+    observer = current_observer.get()
+    return guarded(variables) if observer is None else ObservedVariables(guarded(variables), observer)
+
+
+class TaskRecorder:
+    """Times and observes the task that runs in the current context."""
+
+    def __init__(self, task: Task, worker: str) -> None:
+        self._worker = worker
+        self._account = AccountRecorder() if task.accounted else None
+        self._observer = None if task.options is None else TaskObserver(task.options)
+        current_observer.set(self._observer)
+        self._started = time.perf_counter()
+
+    def reply(self, prediction: bytes, scored: Scored, error: TaskError | None) -> TaskReply:
+        """Build the task's reply."""
+        seconds, observed = time.perf_counter() - self._started, None
+        if (observer := self._observer) is not None:
+            observed = Observed(tuple(observer.facts), observer.truncated > 0, os.environ.get(FILES_VARIABLE, ""))
+        account = None if self._account is None else self._account.told()
+        return TaskReply(
+            prediction, scored[0], error, seconds, self._worker, account=account, scores=scored[1], observed=observed
+        )
