@@ -166,8 +166,8 @@ def evaluate(
     check_detach(detach, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
     found = precheck_files(data, columns, metrics[0], flags["limit"])
     if not is_single and (found.total is None or resume is not None or out is not None or junit is not None):
-        what = "several runs need data that can be read again, and exclude --resume, --out and --junit"
-        raise click.BadParameter(what, param_hint="--repeat" if repeat > 1 else "--model or --state")
+        what = "needs data that can be read again, and excludes --resume, --out and --junit"
+        raise click.BadParameter(what, param_hint="--repeat" if repeat > 1 else "a repeated --model or --state")
     if found.total is not None:
         given["total"] = found.total
     config = temporary_node_config(app, seed, key_file) if app or seed else None

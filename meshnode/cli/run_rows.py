@@ -149,7 +149,7 @@ def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:
     """Return a result's scores, interval and number of truncated rows for `print_pairs`."""
     pairs: dict[str, object] = {
         "score": f"{result['score']:.2f}",
-        "95 % interval": format_interval(result),
+        "interval": (interval := format_interval(result)) and f"{interval} (95 %)",
         **{f"score {name}": f"{score:.2f}" for name, score in result.get("scores", {}).items()},
         "truncated": result.get("truncated"),
     }

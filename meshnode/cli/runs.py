@@ -118,7 +118,7 @@ def show(
             )
             return
         curve, unit = _curve(stored)
-    _print(found, conditions, trials, models, curve, unit)
+    _print(found, trials, models, curve, unit, conditions)
     if (how := resume_hint(found)) is not None:
         print_status(f"to resume this run, {how}")
 
@@ -234,11 +234,11 @@ def _usage_summary(use: Use) -> dict[str, Any]:
 
 def _print(
     run: Run,
-    conditions: dict[str, Any],
     trials: list[dict[str, Any]],
     models: list[dict[str, Any]],
     curve: list[tuple[float, float]],
     unit: str,
+    conditions: dict[str, Any] | None = None,
 ) -> None:
     from meshnode.cli.plot import plot
     from meshnode.cli.run_rows import format_spend, score_pairs
@@ -269,8 +269,8 @@ def _print(
             "began": _when(run.created),
             **settings,
             **({"variables": "pinned"} if PINNED in run.settings else {}),
-            **{label: brief(text) for label, text in labelled(conditions).items()},
-            **({"mixed": "; ".join(changes)} if (changes := mixed(conditions)) else {}),
+            **{label: brief(text) for label, text in labelled(conditions or {}).items()},
+            **({"mixed": "; ".join(changes)} if (changes := mixed(conditions or {})) else {}),
             **shown,
             **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }

@@ -35,7 +35,7 @@ class RowAggregator:
         self.infrastructure_failed = 0
         self.resumed = 0
 
-    def accept(self, row: Row, digest: bytes) -> None:
+    def accept(self, row: Row, digest: bytes = b"") -> None:
         """Accept a row with its example's digest. Rows may arrive in any order, but each index only once."""
         twice = row.index < self.next_index or row.index in self._early
         assert not twice, f"example {row.index} was counted twice"
