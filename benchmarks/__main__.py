@@ -25,6 +25,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "idle": (["10"], "resource usage of idle nodes"),
     "evaluation": ([], "evaluation on one node and on several"),
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),
+    "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
     "workers": ([], "worker processes"),
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
     "demos": (["--quick"], "quality and cost of consensus demo selection"),

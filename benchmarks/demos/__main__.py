@@ -10,7 +10,7 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
-from benchmarks.demos import figures, plot, sockets, study
+from benchmarks.demos import figures, halving, plot, sockets, study
 
 KS = (8, 32)
 PROCESSES = 2
@@ -25,10 +25,10 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="two seeds, 4 and 7 validators, no chart")
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--k", type=int, nargs="+", default=KS, help="how many demos are chosen")
-    parser.add_argument("--only", choices=("study", "tuning", "figures", "sockets"))
+    parser.add_argument("--only", choices=("study", "tuning", "halving", "figures", "sockets"))
     parser.add_argument("--chart", type=Path, default=Path("docs/demos.svg"))
     options = parser.parse_args()
-    wanted = (options.only,) if options.only else ("study", "sockets", "figures")
+    wanted = (options.only,) if options.only else ("study", "halving", "sockets", "figures")
     ks = options.k[:1] if options.quick else options.k
     seeds = range(2 if options.quick else options.seeds)
     with ProcessPoolExecutor(min(PROCESSES, os.cpu_count() or 1), mp_context=get_context("spawn")) as pool:
@@ -36,6 +36,10 @@ def main() -> None:
             for k in ks:
                 found = list(pool.map(partial(study.tune_seed, k=k), (TUNED_ON + seed for seed in seeds)))
                 print(f"\n{study.tuning(found, k)}", flush=True)
+        if "halving" in wanted:
+            for k in halving.KS:
+                pairs = list(pool.map(partial(halving.run_seed, k=k), seeds))
+                print(f"\n{halving.report(pairs, k)}", flush=True)
         if "study" in wanted:
             panels: dict[int, list[study.Seed]] = {}
             for k in ks:

@@ -67,10 +67,12 @@ class ValidatorMeshStub:
     me: Member
     state: State
     everyone: dict[str, ValidatorMeshStub] = field(repr=False)
+    runs: int = 0
     hear: Callable[[str, bytes], None] = lambda _peer, _raw: None
 
     async def request(self, _peer: str, message: RunTask, *, timeout_s: float) -> TaskReply:  # noqa: ARG002 - a Mesh's
         """Run a task as this node's worker would."""
+        self.runs += 1
         prediction, score = _answer(message.state or b"{}", message.example)
         return TaskReply(prediction, score if message.metric is not None else None)
 
@@ -81,11 +83,12 @@ class ValidatorMeshStub:
 
 @dataclass(frozen=True)
 class FinishedRound:
-    """A finished round: its state, its selection and each node's scorer."""
+    """A finished round: its state, its selection, each node's scorer and the number of program runs."""
 
     state: RoundState
     chosen: Selection
     benches: dict[str, CandidateRunner]
+    runs: int = 0
 
 
 def keys_of(seed: int, nodes: int) -> dict[str, Ed25519PrivateKey]:
@@ -129,4 +132,4 @@ async def run_round(
         raise RuntimeError(f"the round {task.round_id} was not decided")
     # Not `of_proof`: nodes may have been given others' ids (see `sockets`), which are not the hashes of these keys.
     chosen = selection_of(check_proof(proof, verify), decided="mesh", round_id=task.round_id, proof=proof)
-    return FinishedRound(state, chosen, benches)
+    return FinishedRound(state, chosen, benches, sum(desk.runs for desk in desks.values()))

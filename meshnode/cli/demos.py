@@ -13,10 +13,10 @@ import click
 
 from meshnode.cli.dataset_options import columns_option, data_argument
 from meshnode.cli.file_options import FILE
-from meshnode.cli.http_client import post_for_lines
+from meshnode.cli.http_client import get, post_for_lines
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import print_json, print_line, print_pairs, print_status, print_table
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 
 if TYPE_CHECKING:
     from meshnode.optimisation.demos import Selection
@@ -36,7 +36,8 @@ def demos() -> None:
 @click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
 @click.option("--metric", default="exact", help="The metric that scores predictions [exact].")
 @click.option("--deadline", "deadline_s", metavar="S", type=float, default=60.0, help="The time limit in seconds [60].")
-@click.option("--out", type=FILE, help="Write the proof to this file.")
+@click.option("--out", type=FILE, help="Write the demos and their proof to this file, which works as --state.")
+@click.option("--dry-run", is_flag=True, help="Only estimate the number of program runs.")
 @node_option
 @json_option
 def select(
@@ -47,23 +48,31 @@ def select(
     metric: str,
     deadline_s: float,
     out: Path | None,
+    dry_run: bool,
     node: str | None,
     as_json: bool,
 ) -> None:
     """Choose demos for a program from examples.
 
-    Shows the round's progress. DATA are files, as for `meshnode eval`.
+    Shows an estimate of the work, then the round's progress. DATA are files, as for `meshnode eval`.
     """
-    import msgspec
-
     from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.output_files import check_outputs, write_result
 
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
+    train = list(given.examples)
+    if estimate := _estimate(program, len(train), k, node):
+        print_status(f"estimate: up to {estimate['runs']:,} program runs on {estimate['nodes']} of the mesh's nodes")
+    if dry_run:
+        if not estimate:
+            raise UnknownMethod(f"no node can run {program!r}; see `meshnode programs`")
+        if as_json:
+            print_json(estimate)
+        return
     body = {
         "program": program,
-        "train": list(given.examples),
+        "train": train,
         "k": k,
         "metric": metric,
         "deadline_s": deadline_s,
@@ -75,14 +84,13 @@ def select(
                 show(line["progress"])
             else:
                 found = line["result"]
-    if out is not None and found["proof"] is not None:
-        write_result(out, msgspec.json.encode(found["proof"]).decode())
+    if out is not None and found["demos"]:
+        write_result(out, json.dumps({"demos": found["demos"], **(found["proof"] or {})}) + "\n")
     _print(found, as_json)
+    if not found["demos"]:
+        raise MeshError("no demo was selected; check that each example is under 16 KiB, or raise --deadline")
     if out is not None and found["proof"] is None:
-        print_status(
-            f"nothing was written to {out}: only a mesh-wide selection has a proof, and this node selected locally "
-            f"({found['reason']})"
-        )
+        print_status(f"{out} has the demos but no proof, because this node selected locally ({found['reason']})")
     if not any(found["scores"]) and given.warning is None:
         print_status(
             f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
@@ -115,8 +123,16 @@ def verify(file: Path) -> None:
     runs = sum(bool(trace) for trace in chosen.traces)
     print_line(
         f"holds: {len(chosen.demos)} demos, digest {chosen.digest}, {runs} with the trace of a run, "
-        f"{signers} of {len(chosen.proof.validators)} validators signed"
+        f"{signers} of {len(chosen.proof.validators)} validators signed, {chosen.fault_tolerance}"
     )
+
+
+def _estimate(program: str, examples: int, k: int, node: str | None) -> dict[str, int]:
+    """Return the "runs" and "nodes" of a selection; empty if no node has the program."""
+    from meshnode.optimisation.demos.estimate import estimated_runs
+
+    nodes = sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
+    return {"runs": estimated_runs(examples, nodes, k), "nodes": nodes} if nodes and examples else {}
 
 
 @contextmanager
@@ -151,11 +167,15 @@ def _load_proof(file: Path) -> Selection:
     from consensus.selection.agreement import Proof
     from meshnode.optimisation.demos import of_proof
 
+    content = file.read_bytes()
     try:
-        proof = msgspec.json.decode(file.read_bytes(), type=Proof)
+        proof = msgspec.json.decode(content, type=Proof)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(f"{file} is not a proof: {error}") from None
-    return of_proof(proof)
+    chosen = of_proof(proof)
+    if msgspec.json.decode(content).get("demos", chosen.demos) != chosen.demos:
+        raise InvalidInput(f"the demos in {file} differ from those that its proof selects")
+    return chosen
 
 
 def _plain(chosen: Selection) -> dict[str, Any]:
@@ -170,6 +190,8 @@ def _print(found: dict[str, Any], as_json: bool) -> None:
         print_json(found)
         return
     pairs = {"decided": found["decided"], "digest": found["digest"]}
+    if tolerance := found.get("fault_tolerance"):
+        pairs["tolerance"] = tolerance + ("; tolerating a node that lies takes four" if "crash" in tolerance else "")
     if found["reason"]:
         pairs["reason"] = found["reason"]
     if found["proof"] is not None:

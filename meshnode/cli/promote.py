@@ -76,6 +76,8 @@ def _from_run(program: str, run: str, url: str | None, node: str | None) -> dict
             raise InvalidInput(f"run {stored.run_id} ({status}) has no best state yet; let it finish, or resume it")
         if status != "done":
             print_status(f"warning: run {stored.run_id} is not complete ({status})")
+        if model := stored.settings.get("model"):
+            print_status(f"warning: the run used --model {model}, which is not part of a state and is not promoted")
         return {"state": state or {}, "source": f"run {stored.run_id}"}
 
 

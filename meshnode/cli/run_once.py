@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -20,7 +21,7 @@ def run_once(program: str, text: str, options: dict[str, Any], *, node: str | No
     from meshnode.evaluation.datasets.json_reader import STRICT
 
     try:
-        inputs = STRICT.decode(click.get_text_stream("stdin").read() if text == "-" else text)
+        inputs = STRICT.decode(sys.stdin.read() if text == "-" else text)
     except (ValueError, RecursionError):
         inputs = None
     if not isinstance(inputs, dict):

@@ -23,8 +23,8 @@ from meshnode.mesh import Member, Mesh
 from meshnode.programs.state_validation import TAKES_NONE
 
 BUILD_S = 300.0
-_NO_INPUTS = pack(None)
-#: The error text, in every release, with which a built program rejects `_NO_INPUTS`.
+NO_INPUTS = pack(None)
+#: The error text, in every release, with which a built program rejects `NO_INPUTS`.
 _WAS_BUILT = "inputs must be a mapping"
 
 
@@ -33,7 +33,12 @@ class BuildOnly(Evaluation):
 
     def task(self, send: Send) -> RunTask:
         """Return the task with invalid inputs."""
-        return msgspec.structs.replace(super().task(send), example=_NO_INPUTS)
+        return msgspec.structs.replace(super().task(send), example=NO_INPUTS)
+
+
+def was_built(error: MeshError) -> bool:
+    """Whether this error of a task with `NO_INPUTS` shows that its program was built."""
+    return _WAS_BUILT in str(error)
 
 
 async def takes_state(
@@ -62,7 +67,7 @@ async def require_loadable(mesh: Mesh, program: str, state: bytes | None) -> Non
     for member in sorted(mesh.members(), key=lambda one: (one.state != "alive", one.busy - one.slots)):
         if still_offers(member, program, {}):
             by_version.setdefault(member.app, []).append(member)
-    task = RunTask(program, _NO_INPUTS, state)
+    task = RunTask(program, NO_INPUTS, state)
     for members in by_version.values() or [[mesh.me]]:  # a process may run an app that it does not advertise
         errors = []
         for member in members:
@@ -87,6 +92,6 @@ async def _build_error(mesh: Mesh, member: Member, task: RunTask) -> MeshError |
                 return error
             await asyncio.sleep(max(error.retry_after_s, 0.05))
         except MeshError as error:
-            return None if _WAS_BUILT in str(error) else error
+            return None if was_built(error) else error
         else:
             return None

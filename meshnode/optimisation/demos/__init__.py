@@ -1,5 +1,7 @@
 """Demo selection by consensus: every node proposes and scores, and up to f of 3f + 1 may be Byzantine.
 
+Two or three nodes hold the same round with f = 0, which tolerates crashes only.
+
     chosen = await node.demos.select("qa", train, k=8, deadline_s=60)
     chosen.demos, chosen.digest, chosen.decided, chosen.reason
 
@@ -7,6 +9,8 @@
     validator         one node's part in a round: propose, score, commit, reveal, vote
     program_runner    generates and scores candidates on this node's workers
     scoring_contexts  groups candidates for scoring
+    successive_halving  gives the better candidates more runs
+    estimate          the number of program runs that a selection takes
     provenance        checks candidates against the training set
     trace             serializes the run that produced a candidate
     journal           write-ahead log of signed messages, for resuming after a restart

@@ -123,9 +123,8 @@ class RoundJournal:
         saved = _Saved(task, time.time() + task.deadline_s)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(self._folder / f"{task.round_id}.task", msgspec.msgpack.encode(saved), durable=False)
-        for old in sorted(_round_files(self._folder, ".signed"), key=lambda path: path.stat().st_mtime)[
-            :-RETAINED_ROUNDS
-        ]:
+        oldest_first = sorted(_round_files(self._folder, ".signed"), key=lambda path: path.stat().st_mtime)
+        for old in oldest_first[:-RETAINED_ROUNDS]:
             if not old.with_suffix(".task").exists():
                 old.unlink(missing_ok=True)
 

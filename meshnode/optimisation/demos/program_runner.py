@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -21,9 +22,11 @@ from meshnode.core.text.json_text import to_common_json
 from meshnode.errors import MeshError, Overloaded
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Mesh
+from meshnode.optimisation.demos.estimate import ATTEMPTS_PER_CANDIDATE
 from meshnode.optimisation.demos.provenance import consistent_with, encode_demo
 from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED, RoundSpec, split
 from meshnode.optimisation.demos.scoring_contexts import contexts
+from meshnode.optimisation.demos.successive_halving import ScoreEstimates, Stage, stages
 from meshnode.optimisation.demos.trace import LABELLED, trace_of
 
 MIN_CONCURRENCY = 4  # concurrent tasks, unless the node has more slots
@@ -33,7 +36,7 @@ BUSY_S = 0.05
 class CandidateRunner:
     """Runs the program for one round. `source` and `held_out` index the examples used for demos and for scoring.
 
-    advanced: called with (done, total) after each scoring run.
+    advanced: called with (done, total) after each scoring run. seed: of the scoring runs.
     """
 
     def __init__(self, mesh: Mesh, task: RoundSpec) -> None:
@@ -43,6 +46,7 @@ class CandidateRunner:
         self._base: dict[str, Any] = msgspec.json.decode(task.state) if task.state else {}
         self.examples: list[Mapping[str, Any]] = unpack(task.train)
         self.source, self.held_out = split(self.examples, task.round_id)
+        self.seed = task.round_id
         self.advanced: Callable[[int, int], None] = lambda _done, _of: None
 
     async def run(self, example: Mapping[str, Any], demos: Sequence[Any]) -> tuple[Mapping[str, Any] | None, float]:
@@ -58,7 +62,7 @@ class CandidateRunner:
         """Return a limited number of (demo, trace) pairs: successful runs first, then bare examples."""
         order = sorted(indices)
         random.Random(seed).shuffle(order)
-        order = order[: 2 * limit]
+        order = order[: ATTEMPTS_PER_CANDIDATE * limit]
         good: dict[int, tuple[bytes, bytes]] = {}
         run = self._attempts([self.examples[index] for index in order])
 
@@ -85,28 +89,37 @@ class CandidateRunner:
         """Return each candidate's mean score over the runs that included it, in random groups of `shown`.
 
         Failed runs score 0 and unfinished runs are ignored. A candidate scores 0 if it has no runs or contradicts the
-        training set.
+        training set. Poor candidates get fewer runs; see `successive_halving`.
         """
         is_true = consistent_with(self.examples)
-        true = [position for position, one in enumerate(merged) if is_true(one.demo)]
-        demos = {position: msgspec.json.decode(merged[position].demo) for position in true}
-        drawn = contexts(len(true), shown, self.held_out, self._task.runs, self._task.round_id)
-        plan = [(index, [true[number] for number in numbers]) for index, numbers in drawn]
-        sums, counts = [0.0] * len(merged), [0] * len(merged)
-        done = 0
+        left = [position for position, one in enumerate(merged) if is_true(one.demo)]
+        demos = {position: msgspec.json.decode(merged[position].demo) for position in left}
+        plan, estimates = self.plan(len(left), shown), ScoreEstimates()
+        scores: defaultdict[int, list[float]] = defaultdict(list)
+        done, total = 0, sum(stage.runs for stage in plan)
 
         async def one(index: int, positions: Sequence[int]) -> None:
             nonlocal done
             _, score = await self.run(self.examples[index], [demos[position] for position in positions])
             for position in positions:
-                sums[position] += score
-                counts[position] += 1
+                scores[position].append(score)
             done += 1
-            self.advanced(done, len(plan))
+            self.advanced(done, total)
 
-        # Block by block, so that a time-out leaves all candidates with about as many runs.
-        await _all_until([one(index, positions) for index, positions in plan], until)
-        return tuple(to_fixed(total / count) if count else 0 for total, count in zip(sums, counts, strict=True))
+        for number, stage in enumerate(plan):
+            if number and asyncio.get_running_loop().time() >= until:
+                break
+            left = estimates.best(left, stage.candidates)
+            drawn = contexts(len(left), shown, self.held_out, stage.runs, self.seed + "/" * number)
+            # Block by block, so that a time-out leaves all candidates with about as many runs.
+            await _all_until([one(index, [left[each] for each in group]) for index, group in drawn], until)
+            estimates.add_stage(scores)
+            scores.clear()
+        return tuple(to_fixed(estimates.of(position)) for position in range(len(merged)))
+
+    def plan(self, candidates: int, shown: int) -> list[Stage]:
+        """Return the stages of scoring."""
+        return stages(candidates, shown, len(self.held_out), self._task.runs)
 
     def _attempts(self, share: Sequence[Mapping[str, Any]]) -> Callable[[Mapping[str, Any]], Any]:
         """Return a function that maps an example to (demo, steps), or to None if the run scores too low."""

@@ -25,6 +25,7 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     spoken: the validators that completed the phase; during voting, the most votes seen for one value.
     best: the best candidate's score so far, 0 to 1; None before scores are revealed.
     result, certificate: hex SHA-256 digests of the demos and the certificate; empty before a decision.
+    estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together.
     """
 
     command: ClassVar[str] = "mesh.demos.round"
@@ -43,6 +44,7 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     result: str = ""
     certificate: str = ""
     reason: str = ""
+    estimated_runs: int = 0
 
 
 class RoundProgressBoard:

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from consensus.bft.quorum import Round
 from consensus.selection.agreement import Proof, check_proof
 from consensus.selection.choice import Chosen, result_digest
 from consensus.selection.scores import SCALE
@@ -21,6 +22,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         (see `meshnode.optimisation.demos.trace`). proposers: for each demo the nodes that proposed it.
     digest: hex; equal on all nodes for one round.
     decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
+    fault_tolerance: "byzantine-tolerant" with four or more validators, "crash-tolerant" with two or three, which
+        must all be honest. None for a local selection.
     """
 
     demos: list[dict[str, Any]]
@@ -32,6 +35,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     proof: Proof | None = None
     traces: list[list[dict[str, Any]]] = []
     proposers: list[tuple[str, ...]] = []
+    fault_tolerance: Literal["byzantine-tolerant", "crash-tolerant"] | None = None
 
 
 def of_proof(proof: Proof) -> Selection:
@@ -43,7 +47,9 @@ def of_proof(proof: Proof) -> Selection:
         chosen = check_proof(proof, verify)
     except ValueError as error:
         raise InvalidInput(f"the proof is invalid: {error}") from None
-    return selection_of(chosen, decided="mesh", round_id=proof.round_id.partition("@")[0], proof=proof)
+    tolerance = "byzantine-tolerant" if Round(proof.mesh_id, proof.round_id, proof.validators).f else "crash-tolerant"
+    round_id = proof.round_id.partition("@")[0]
+    return selection_of(chosen, decided="mesh", round_id=round_id, proof=proof, fault_tolerance=tolerance)
 
 
 def selection_of(chosen: tuple[Chosen, ...], **how: Any) -> Selection:

@@ -27,7 +27,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
     threshold: the minimum score for a run to become a demo; None accepts any truthy score, as DSPy does.
     state: the program's JSON state; empty for the default.
     labelled: the number of labelled examples a DSPy program sees while bootstrapping.
-    runs: the maximum number of scoring runs per validator (see `scoring_contexts`).
+    runs: the maximum number of scoring runs per validator (see `successive_halving`).
     """
 
     round_id: str
@@ -42,8 +42,13 @@ class RoundSpec(msgspec.Struct, frozen=True):
     runs: int = RUNS
 
 
+def held_out_count(examples: int) -> int:
+    """Return how many of a training set's examples are held out for scoring."""
+    return max(1, min(MAX_HELD_OUT, examples // 4))
+
+
 def split(examples: Sequence[Mapping[str, Any]], round_id: str) -> tuple[list[int], list[int]]:
     """Split example indices into (demo source, held out), identically on every node."""
     order = sorted(range(len(examples)), key=lambda i: hashlib.sha256(f"{round_id}/{i}".encode()).digest())
-    held_out = order[: max(1, min(MAX_HELD_OUT, len(order) // 4))]
+    held_out = order[: held_out_count(len(order))]
     return order[len(held_out) :] or held_out, held_out

@@ -11,7 +11,7 @@ AISTATS 2023).
 All validators use the round's seed, so honest scores differ only through a nondeterministic program or metric. This
 matters because a Byzantine validator can move a score anywhere within the honest spread, and sampling noise far exceeds
 a candidate's effect. Independent sampling gave more precise scores, but let one Byzantine validator in four get its
-whole quota selected.
+whole quota selected. So only rounds that tolerate no Byzantine validator sample independently.
 """
 
 from __future__ import annotations
@@ -22,6 +22,17 @@ from collections.abc import Iterator, Sequence
 RUNS = 4096
 EXAMPLES_EACH = 4
 MAX_SEEN = 4  # runs per candidate and example; more add little information
+
+
+def groups_of(candidates: int, shown: int) -> int:
+    """Return the number of contexts in a block."""
+    return -(-candidates // shown)
+
+
+def useful_runs(candidates: int, shown: int, held_out: int) -> int:
+    """Return the number of runs beyond which scores barely improve."""
+    parts = groups_of(candidates, shown)
+    return held_out * parts * (MAX_SEEN if parts > 1 else 1)  # in a single group, all get the same score
 
 
 def contexts(
@@ -38,9 +49,8 @@ def contexts(
     examples = list(held_out)
     rng.shuffle(examples)
     indices = list(range(candidates))
-    parts = -(-candidates // size)
-    most = MAX_SEEN if parts > 1 else 1  # with a single group, all candidates get the same score
-    left = max(parts, min(runs, most * len(examples) * parts))
+    parts = groups_of(candidates, shown)
+    left = max(parts, min(runs, useful_runs(candidates, shown, len(examples))))
     start = 0
     while left >= parts:
         each = min(EXAMPLES_EACH, len(examples), left // parts)

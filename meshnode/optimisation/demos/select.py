@@ -1,6 +1,6 @@
 """Demo selection: opens rounds, joins other nodes' rounds, and falls back to local selection.
 
-If the mesh cannot decide (fewer than four validators, a partition, a timeout), `decided` is "local" and `reason`
+If the mesh cannot decide (a single validator, a partition, a timeout), `decided` is "local" and `reason`
 explains why. Selection always ends within the deadline. A node that cannot run the program, such as a client, delegates
 to one that can.
 """
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
+from consensus.bft.quorum import Round
 from consensus.machines.rounds import MAX_VALIDATORS, OpenRound, RoundState
 from consensus.selection.agreement import Rules
 from consensus.selection.candidates import Candidate, merge
@@ -24,12 +25,14 @@ from consensus.selection.choice import Weights, choose
 from meshnode.core.node_identity import node_id_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
+from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, Overloaded
 from meshnode.evaluation.dataset import read_all
 from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Caller, ChannelName, Mesh, Request, State
 from meshnode.optimisation.demos import weights as weighing
+from meshnode.optimisation.demos.estimate import LOCAL_CANDIDATES_PER_DEMO, estimated_runs
 from meshnode.optimisation.demos.journal import RoundJournal
 from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.progress import RoundProgress, RoundProgressBoard
@@ -43,7 +46,11 @@ if TYPE_CHECKING:
     from meshnode.evaluation.dataset import Examples
     from meshnode.optimisation.demos.journal import SignedMessageLog
 
-MIN_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
+MIN_VALIDATORS = 2
+BYZANTINE_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
+QUORUM_CHECK_S = 0.25
+OPEN_S = 10.0  # how long opening a round waits for a leader
+ID_PREFIX = 24  # hex digits that a reopened round shares with the first
 MAX_CONCURRENT_ROUNDS = 4  # per node
 REMEMBERED = 10_000  # rounds; the log has dropped older ones long since
 LOCAL_PART = 0.25  # fraction of the deadline reserved for local selection
@@ -214,7 +221,9 @@ class Demos:
             runs=runs,
         )
         report = on_progress or (lambda _: None)
-        stop = self._board.listen(lambda one: report(one) if one.round_id == task.round_id else None)
+        stop = self._board.listen(
+            lambda one: report(one) if one.round_id[:ID_PREFIX] == task.round_id[:ID_PREFIX] else None
+        )
         end = asyncio.get_running_loop().time() + deadline_s
         try:
             return await self._chosen(task, k, weights, end, report)
@@ -232,7 +241,7 @@ class Demos:
         except TimeoutError as error:
             reason = str(error) or f"no decision within {task.deadline_s:.1f} s: {self._describe_phase(task)}"
         except MeshError as error:
-            reason = str(error)
+            reason = hide_in_text(str(error))
         else:
             proof = state.proof()
             assert proof is not None, "a decided round has its proof"
@@ -280,11 +289,21 @@ class Demos:
     # A round.
 
     async def _decide(self, task: RoundSpec, k: int, weights: Weights | None) -> RoundState:
+        """Hold a round, and reopen it among the remaining nodes whenever it loses its quorum."""
         self._mesh.state.follow()
-        validators = await self._invite(task)
-        rules = Rules(task.program, k, weights or await weighing.read(self._weights_in(), self._name, task.deadline_s))
+        loop = asyncio.get_running_loop()
+        end = loop.time() + task.deadline_s
+        while (state := await self._hold_round(task, k, weights)) is None:
+            round_id = task.round_id[:ID_PREFIX] + secrets.token_hex(16)[ID_PREFIX:]
+            task = msgspec.structs.replace(task, round_id=round_id, deadline_s=end - loop.time())
+        return state
+
+    async def _hold_round(self, task: RoundSpec, k: int, weights: Weights | None) -> RoundState | None:
+        """Return the decided round, or None if too many validators have died or left. Raises TimeoutError."""
+        validators = await self._invite(task, k)
+        rules = Rules(task.program, k, weights or await weighing.read(self._weights_in(), self._name, OPEN_S))
         opened = OpenRound(task.round_id, self._mesh_id(), validators, rules)
-        await self._mesh.state.propose(opened, timeout_s=task.deadline_s)
+        await self._mesh.state.propose(opened, timeout_s=min(OPEN_S, task.deadline_s))
         me = self._mesh.me.node_id
         requests = [
             self._mesh.request(peer, Begin(task), timeout_s=max(1.0, task.deadline_s / 5))
@@ -293,13 +312,25 @@ class Demos:
         ]
         validator, running = self._take_part(task)
         await asyncio.gather(*requests, return_exceptions=True)
-        await asyncio.wait([running])
+        quorum = Round("", "", validators).quorum
+        while not running.done():
+            if (
+                sum(one.node_id in validators and one.state in ("alive", "suspect") for one in self._mesh.members())
+                < quorum
+            ):
+                running.cancel()
+                with contextlib.suppress(OSError):
+                    self._journal.end(task.round_id)
+                break
+            await asyncio.wait([running], timeout=QUORUM_CHECK_S)
         state = validator.state
-        if state is None or state.phase != "decided":
+        if state is not None and state.phase == "decided":
+            return state
+        if running.done():
             raise TimeoutError
-        return state
+        return None
 
-    async def _invite(self, task: RoundSpec) -> dict[str, bytes]:
+    async def _invite(self, task: RoundSpec, k: int) -> dict[str, bytes]:
         eligible = [one.node_id for one in self._mesh.members() if can_run(one, task.program, {})][:MAX_VALIDATORS]
         timeout_s = min(5.0, task.deadline_s / 5)
         answers = await asyncio.gather(
@@ -311,11 +342,17 @@ class Demos:
             for peer, answer in zip(eligible, answers, strict=True)
             if isinstance(answer, Invited) and node_id_of(answer.public_key) == peer
         }
+        runs = estimated_runs(len(unpack(task.train)), max(1, len(found)), k, task.runs)
         self._board.report(
-            RoundProgress(round_id=task.round_id, program=task.program, phase="invited", spoken=len(found))
+            RoundProgress(
+                round_id=task.round_id, program=task.program, phase="invited", spoken=len(found), estimated_runs=runs
+            )
         )
-        if len(found) < MIN_VALIDATORS:
-            raise MeshError(f"{len(found)} validators answered, {MIN_VALIDATORS} are needed to outvote a faulty one")
+        # A larger mesh never falls back to a crash-tolerant round, which a liar could bring about by silencing others.
+        size = sum(one.state != "left" and task.program in one.programs for one in self._mesh.members())
+        needed = BYZANTINE_VALIDATORS if size >= BYZANTINE_VALIDATORS else MIN_VALIDATORS
+        if len(found) < needed:
+            raise MeshError(f"a round needs {needed} nodes with the program, and {len(found)} answered")
         return found
 
     def _take_part(self, task: RoundSpec) -> tuple[Validator, asyncio.Task[None]]:
@@ -395,7 +432,9 @@ class Demos:
         loop = asyncio.get_running_loop()
         bench = CandidateRunner(self._mesh, task)
         left = max(0.0, end - loop.time())
-        found = await bench.demos(bench.source, 4 * rules.k, task.round_id, loop.time() + 0.4 * left)
+        found = await bench.demos(
+            bench.source, LOCAL_CANDIDATES_PER_DEMO * rules.k, task.round_id, loop.time() + 0.4 * left
+        )
         merged = merge(Candidate(demo, trace, self._mesh.me.node_id) for demo, trace in found)
         scores = await bench.scores(merged, rules.k, loop.time() + 0.5 * left)
         return selection_of(choose(merged, scores, rules.k, rules.weights), decided="local", reason=reason)

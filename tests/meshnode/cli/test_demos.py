@@ -12,8 +12,24 @@ ALONE = {
     "digest": "",
     "reason": "3 nodes are too few",
     "proof": None,
-    **{name: [] for name in ("scores", "proposers", "traces", "demos")},
+    "scores": [0.0],
+    "proposers": [["a"]],
+    "traces": [[]],
+    "demos": [{"question": "abc"}],
 }
+
+
+@pytest.fixture(autouse=True)
+def four_nodes(monkeypatch):
+    monkeypatch.setattr("meshnode.cli.demos.get", lambda *_: [{"name": "qa", "nodes": list("abcd")}])
+
+
+def test_a_dry_run_only_estimates(tmp_path):
+    data = tmp_path / "dev.jsonl"
+    data.write_text('{"question": "abc", "answer": "ABC"}\n' * 60)
+    estimate = json.loads(CliRunner().invoke(select, ["qa", str(data), "-k4", "--dry-run", "--json"]).stdout)
+    assert estimate["nodes"] == 4
+    assert 1000 < estimate["runs"] <= 2925 / 2
 
 
 @pytest.mark.parametrize(
@@ -32,12 +48,12 @@ def test_zero_scores_report_the_likely_cause(tmp_path, monkeypatch, column, told
     assert not_told not in output
 
 
-def test_a_selection_without_proof_explains_the_missing_file(tmp_path, monkeypatch):
+def test_a_selection_without_proof_is_still_written(tmp_path, monkeypatch):
     data, out = tmp_path / "dev.jsonl", tmp_path / "proof.json"
     data.write_text('{"question": "abc", "answer": "ABC"}\n')
     monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
     done = CliRunner().invoke(select, ["qa", str(data), "--out", str(out)])
     (told,) = [line for line in done.stderr.splitlines() if str(out) in line]
-    assert told.startswith("nothing was written")
+    assert told.startswith(f"{out} has the demos but no proof")
     assert "3 nodes are too few" in told
-    assert not out.exists()
+    assert json.loads(out.read_text()) == {"demos": ALONE["demos"]}

@@ -19,6 +19,7 @@ from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member, MemberChange, MemberState, Mesh
 from tests import waiting
+from tests.meshnode.instant_state import InstantState
 
 Program = Callable[[dict[str, Any]], Any]
 Answer = Callable[[RunTask], Awaitable[TaskReply]]
@@ -96,6 +97,7 @@ class MeshStandIn:
     def __init__(self, *nodes: Node) -> None:
         self.nodes = {f"id-{node.name}": node for node in nodes}
         self.own = nodes[0]
+        self.state = InstantState()
         self._watches: list[asyncio.Queue[MemberChange]] = []
         self._in_flight: dict[str, set[asyncio.Task[TaskReply]]] = {node_id: set() for node_id in self.nodes}
 

@@ -14,6 +14,7 @@ from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.optimisation.demos.select import GetRecentRounds
+from meshnode.optimisation.promotion import Programs
 from meshnode.server.app import build
 from meshnode.server.http_server import HttpServer, listen
 from meshnode.state.variables import Variables
@@ -112,6 +113,7 @@ class StandIn:
         self.spans: SpanRecorder | None = SpanRecorder("node-a")
         self.variables = Variables(self.mesh.state, {}, "node-a")
         self.events = Echoes()
+        self.programs = Programs(self.mesh, lambda: None, lambda _: 1.0)
         self.ready: dict[str, Any] = {
             "name": "node-a",
             "node_id": "aa",

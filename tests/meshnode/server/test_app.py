@@ -65,6 +65,7 @@ async def test_every_route_without_a_token_reads_or_is_refused(
             if route.path.startswith("/detached-runs") and method != "POST":
                 continue  # these need a real node
             path = route.path.replace("{name:path}", "retries").replace("{run}", "kept").replace("{other}", "kept")
+            path = path.replace("/programs/{name}", "/programs/qa")
             endless = path.endswith(("/watch", "/events", "/tap"))  # read only their first chunk
             async with client.stream(method, path, params={"text": "x"} if "search" in path else None) as response:
                 text = await beginning(response) if endless else (await response.aread()).decode()

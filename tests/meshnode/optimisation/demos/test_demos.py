@@ -81,7 +81,7 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
     chosen = await asyncio.wait_for(
         one.demos.select("colour", examples(24), k=3, deadline_s=DEADLINE_S, on_progress=told.append), DEADLINE_S + 30
     )
-    assert (chosen.decided, chosen.reason) == ("mesh", "")
+    assert (chosen.decided, chosen.reason, chosen.fault_tolerance) == ("mesh", "", "byzantine-tolerant")
     assert len(chosen.demos) == 3
     _check_that_no_lie_moved_a_score(chosen, others[0].node_id)
     for node in others:
@@ -181,11 +181,11 @@ async def test_demos_are_chosen_over_http(nodes: Nodes) -> None:
     assert status == 400
 
 
-async def test_a_mesh_too_small_to_outvote_a_liar_says_so(nodes: Nodes) -> None:
+async def test_a_single_node_selects_locally(nodes: Nodes) -> None:
     (one,) = await start(nodes, 1)
     chosen = await one.demos.select("colour", examples(12), k=2, deadline_s=10)
     assert chosen.decided == "local"
-    assert chosen.reason == "1 validators answered, 4 are needed to outvote a faulty one"
+    assert chosen.reason == "a round needs 2 nodes with the program, and 1 answered"
     assert len(chosen.demos) == 2
     with pytest.raises(meshnode.InvalidInput, match="empty"):
         await one.demos.select("colour", [], k=2)
