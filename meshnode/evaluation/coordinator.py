@@ -75,6 +75,7 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     window: how far beyond the oldest unfinished example to read, at least.
     seed: of the plan's choices.
     pace: awaited before each send, retries included.
+    lane: see `RunTask`.
     """
 
     metric: Metrics = "exact"
@@ -89,6 +90,7 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     limits: SchedulerLimits = msgspec.field(default_factory=SchedulerLimits)
     seed: int = 0
     pace: Callable[[], Awaitable[None]] | None = None
+    lane: int | None = None
 
 
 async def evaluate(
@@ -396,6 +398,7 @@ class Evaluation:
             timeout_s=settings.task_timeout_s,
             attempt=send.attempt,
             run_id=settings.run_id,
+            lane=settings.lane,
             accounted=self._keeps_details,
             options=self._pending[send.index].options,
             **self._task_context.task_fields() | self._pinned,

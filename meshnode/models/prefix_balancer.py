@@ -46,7 +46,7 @@ LOAD_SLACK = 4.0
 HOT_SHARE = 1.25  # a prefix with this multiple of the mean load in flight has half its value
 MIN_MATCH = 0.25  # a smaller match, such as a common system prompt, would attract every new prefix
 AFFINITY_DECAY = 0.95  # for each request with the same prefix that went elsewhere
-RENDEZVOUS_ALONE, RENDEZVOUS_SHARED = 0.5, 5.0  # its weight without and with other nodes' traffic
+RENDEZVOUS_ALONE, RENDEZVOUS_SHARED = 0.75, 5.0  # its weight without and with other nodes' traffic
 LANE_AFFINITY = 3.0
 SHARING_DECAY = 0.98  # per request
 SHORT_BYTES = 1024  # a shorter prompt gains less from a cache than from avoiding a network hop
@@ -54,6 +54,7 @@ LOCAL_BONUS = 0.5
 MAX_SLOWDOWN = 8.0
 RETRY_SLOW_S = 20.0  # an idle endpoint that was slow is tried again after this long
 _MAX_HOLDERS = 64
+_CHANCE_OVERLAP = 2  # so few concurrent requests with one prefix say nothing about other nodes
 _MAX_POOL = 64
 
 
@@ -112,7 +113,7 @@ class PrefixBalancer:
             slots = sum([offer.places for offer in offers.values()]) / len(offers)
             hit_value = min(HIT_VALUE + HIT_VALUE_PER_LOAD * mean, slots)
             hit_value *= min(2.0, math.sqrt(prompt.size_bytes / TYPICAL_BYTES))
-            recent, key_share, is_follow_up = self._local_affinity(prompt, mean)
+            recent, key_share, is_follow_up = self._local_affinity(prompt, mean, total / max(1, traffic.in_flight))
             assigned, hash_weight = _endpoint_of_lane(origin, offers), RENDEZVOUS_ALONE
             if assigned is None and not is_follow_up:
                 hash_weight += (RENDEZVOUS_SHARED - RENDEZVOUS_ALONE) * traffic.sharing
@@ -163,11 +164,11 @@ class PrefixBalancer:
             known.popitem(last=False)
         return found
 
-    def _local_affinity(self, prompt: Prompt, mean_load: float) -> tuple[dict[str, float], float, bool]:
+    def _local_affinity(self, prompt: Prompt, mean_load: float, scale: float) -> tuple[dict[str, float], float, bool]:
         """Return the share of the prompt that each endpoint has recently seen, and the share that the key covers.
 
         Both discount the blocks of hot prefixes. The third value is whether the prompt is longer than all that it
-        matches, as a conversation's next turn is.
+        matches, as a conversation's next turn is. scale: the ratio of all requests in flight to this node's.
         """
         recent: dict[str, float] = {}
         key_share = matched = 0.0
@@ -176,7 +177,8 @@ class PrefixBalancer:
             share = block.size_bytes / hashed_bytes
             if (prefix := self._prefixes.get(block.id)) is not None:
                 matched, has_grown = matched + share, prompt.size_bytes > prefix.longest_bytes
-                share /= 1 + (prefix.in_flight / (HOT_SHARE * mean_load)) ** 2
+                in_flight = prefix.in_flight + max(0, prefix.in_flight - _CHANCE_OVERLAP) * max(0.0, scale - 1)
+                share /= 1 + (in_flight / (HOT_SHARE * mean_load)) ** 2
                 for name, sent in prefix.last_sent.items():
                     recent[name] = recent.get(name, 0.0) + share * AFFINITY_DECAY ** (prefix.sent - sent)
             if index < prompt.key_blocks:

@@ -19,6 +19,7 @@ from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unre
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.programs.roles import Group
+from meshnode.programs.tasks.lanes import lane_suffix
 from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
@@ -225,6 +226,7 @@ class TaskService:
             session=message.session,
             variables=message.variables,
             depth=message.depth,
+            mark=lane_suffix(message.lane),
             user=message.user,
             accounted=message.accounted,
             options=message.options,

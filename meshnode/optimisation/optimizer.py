@@ -36,6 +36,7 @@ from meshnode.optimisation.autosave import open_history
 from meshnode.optimisation.base_state import default_base
 from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
+from meshnode.optimisation.lanes import Lanes, in_prompt_order
 from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.optimisation.search_space import Candidate, Domain, Space, State, Trial, best_of, digest
@@ -168,7 +169,7 @@ class Optimizer:
         self._history = history
         self._on_progress = on_progress
         self._pace = RunRateLimiter(plan.rate) if plan.rate is not None else None
-        self._slots = asyncio.Semaphore(plan.parallel)
+        self._lanes = Lanes(plan.parallel)
         self._scores: dict[str, Trial] = {}  # by the state's digest
         self._evaluated = 0
         self._run_id = uuid4().hex if history is None else history.run_id  # one account for all trials
@@ -229,21 +230,21 @@ class Optimizer:
         )
 
     async def _try_all(self, candidates: Sequence[Candidate]) -> list[Trial]:
-        first = len(self.done)
+        numbered = in_prompt_order(enumerate(candidates, len(self.done)))
         async with _group() as group:
-            tasks = [
-                group.create_task(self._try(number, candidate)) for number, candidate in enumerate(candidates, first)
-            ]
-        return [trial for task in tasks if (trial := task.result()) is not None]
+            tasks = {number: group.create_task(self._try(number, candidate)) for number, candidate in numbered}
+        return [trial for number in sorted(tasks) if (trial := tasks[number].result()) is not None]
 
     async def _try(self, number: int, candidate: Candidate) -> Trial | None:
         """Return the finished trial, or None if a budget was used up first."""
         key = digest(candidate.state)
         trial = self._known(number, key)
         if trial is None:
-            async with self._slots:
+            async with self._lanes.take(key) as lane:
                 same = None if candidate.collect else self._scores.get(key)
-                trial = await self._evaluate(number, candidate) if same is None else _repeat(number, candidate, same)
+                trial = (
+                    await self._evaluate(number, candidate, lane) if same is None else _repeat(number, candidate, same)
+                )
         if trial is None:
             return None
         if trial.is_scored:
@@ -262,7 +263,7 @@ class Optimizer:
             )
         return known
 
-    async def _evaluate(self, number: int, candidate: Candidate) -> Trial | None:
+    async def _evaluate(self, number: int, candidate: Candidate, lane: int) -> Trial | None:
         if self._budget_error is not None:
             return None
         plan = self._plan
@@ -281,6 +282,7 @@ class Optimizer:
             limits=SchedulerLimits() if self._pace is None else replace(SchedulerLimits(), hedge_factor=0.0),
             seed=plan.seed,
             pace=self._pace,
+            lane=lane,
         )
         journal = None if self._history is None else self._history.journal(number)
         failures: list[Row] = []

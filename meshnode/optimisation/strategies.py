@@ -16,6 +16,8 @@ from typing import Any, Protocol
 from meshnode.optimisation import mutation as variation
 from meshnode.optimisation.search_space import Candidate, Space, Trial
 
+BATCH = 32  # independent candidates to propose at once; workers idle at the end of each batch
+
 
 class Strategy(Protocol):
     """Proposes candidate states. Created by `factory(space, rng, **options)`; see `registry`."""
@@ -32,7 +34,7 @@ class Strategy(Protocol):
 class RandomSearch:
     """Samples `batch` states at a time, uniformly."""
 
-    def __init__(self, space: Space, rng: random.Random, *, batch: int = 8) -> None:
+    def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH) -> None:
         self._space, self._rng, self._batch = space, rng, batch
 
     def propose(self) -> Sequence[Candidate]:
@@ -50,7 +52,7 @@ class Bootstrap:
     demos, reasoning included. If there are none, the labelled examples are used.
     """
 
-    def __init__(self, space: Space, rng: random.Random, *, batch: int = 8, collect: int = 100) -> None:
+    def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH, collect: int = 100) -> None:
         self._space, self._rng, self._batch, self._collect = space, rng, batch, collect
         self._is_taught = space.shown == 0
 

@@ -204,7 +204,7 @@ class WorkerPool:
             raise self._overloaded(f"{self._assignment.queued} tasks are already waiting for a worker", wait_s)
         self._numbers += 1
         timeout_s = run_s(task.timeout_s, self._time_limits.get(task.program, UNDECLARED))
-        task = replace(task, mark=f"{self._mark}{self._numbers}")
+        task = replace(task, mark=f"{self._mark}{self._numbers}{task.mark}")  # keeps a lane suffix
         job = Job(self._numbers, Run(self._numbers, task), self._loop.create_future(), timeout_s)
         self._jobs[job.number] = job
         self._assignment.add(job.number)

@@ -25,6 +25,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     after: the log position of the caller's last write, which the program must observe.
     options: set by evaluations, whose tasks are also observed.
     user: who pays for the program's model requests.
+    lane: the optimisation lane of the task's candidate; see `meshnode.programs.tasks.lanes`.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
     (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
@@ -48,3 +49,4 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     after: int = 0
     user: str = ""
     options: TaskOptions | None = None
+    lane: int | None = None

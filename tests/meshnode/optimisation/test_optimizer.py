@@ -197,3 +197,22 @@ async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp
     with pytest.raises(InvalidInput, match="has seed 0, not 5; resume it with its original settings"):
         await improve(Program(), **options, seed=5, runs=store, run=run.run_id)
     store.close()
+
+
+async def test_candidates_run_in_lanes_and_grouped_by_instruction() -> None:
+    tasks: list[RunTask] = []
+
+    class Recording(Program):
+        async def answer(self, task: RunTask) -> TaskReply:
+            tasks.append(task)
+            return await super().answer(task)
+
+    await improve(Recording(), instructions=["One.", "Two."], parallel=3)
+    lanes = {task.state: task.lane for task in tasks if task.state}  # in the order in which candidates began
+    assert all(task.lane == lanes[task.state] for task in tasks if task.state)
+    assert sorted(list(lanes.values())[:3]) == sorted(set(lanes.values())) == [0, 1, 2]
+    tasks.clear()
+    await improve(Recording(), instructions=["One.", "Two."], parallel=1)
+    instructions = [b"Two." in task.state for task in tasks if task.state]
+    assert instructions == sorted(instructions)
+    assert len(set(instructions)) == 2

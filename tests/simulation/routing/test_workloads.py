@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 from collections import Counter
+from itertools import product
 from random import Random
 
 import pytest
@@ -28,7 +29,16 @@ async def simulate(requests: list[Messages], nodes: int = 1, last_slowdown: floa
     servers = {name: CachingServer(last_slowdown if name == NAMES[-1] else 1.0) for name in NAMES}
     balancers = [PrefixBalancer(asyncio.get_running_loop().time) for _ in range(nodes)]
     own = [Counter[str]() for _ in balancers]
-    others = [Counter[str]() for _ in balancers]  # as of the node's last response from each server
+    others = [Counter[str]() for _ in balancers]  # as of the node's last report from each server
+
+    def report(node: int, name: str) -> None:
+        others[node][name] = sum(counts[name] for counts in own) - own[node][name]
+
+    async def gossip() -> None:
+        while True:
+            await asyncio.sleep(0.7)
+            for node, name in product(range(nodes), NAMES):
+                report(node, name)
 
     async def send(client: int, messages: Messages) -> None:
         node, call = client % nodes, Call("m", "chat", json.dumps({"messages": messages}).encode())
@@ -40,12 +50,14 @@ async def simulate(requests: list[Messages], nodes: int = 1, last_slowdown: floa
             own[node][name] += 1
             await servers[name].complete(messages)
             own[node][name] -= 1
-            others[node][name] = sum(counts[name] for counts in own) - own[node][name]
+            report(node, name)
             return Answer(200, b"{}")
 
         await balancers[node].tracked(backend, prompt, name)(call)
 
+    gossiping = asyncio.create_task(gossip())
     await prefix_cache.send_all(requests, send)
+    gossiping.cancel()
     return list(servers.values())
 
 

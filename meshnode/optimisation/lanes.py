@@ -1,0 +1,48 @@
+"""Schedules candidates so that model servers can reuse their prompts; see also `meshnode.programs.tasks.lanes`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from meshnode.optimisation.search_space import Candidate
+
+#: Parts of a state in the order in which they appear in a prompt.
+_PROMPT_ORDER = ("instructions", "demos")
+
+
+def in_prompt_order(numbered: Iterable[tuple[int, Candidate]]) -> list[tuple[int, Candidate]]:
+    """Sort candidates so that those with a common prompt prefix run one after another, while it is still cached."""
+
+    def prefix(one: tuple[int, Candidate]) -> list[bytes]:
+        return [msgspec.json.encode(one[1].state.get(part), order="deterministic") for part in _PROMPT_ORDER]
+
+    return sorted(numbered, key=prefix)
+
+
+class Lanes:
+    """Limits how many candidates are evaluated at once, and gives each a number that no other running one has."""
+
+    def __init__(self, count: int) -> None:
+        self._free: asyncio.PriorityQueue[int] = asyncio.PriorityQueue()
+        self._count = count
+        self._opened = 0
+        self._states: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def take(self, state_digest: str) -> AsyncIterator[int]:
+        """Wait for the lowest free lane. Candidates with the same state take turns, so they can share a score."""
+        lock = self._states.setdefault(state_digest, asyncio.Lock())
+        async with lock:
+            if self._free.empty() and self._opened < self._count:
+                self._free.put_nowait(self._opened)
+                self._opened += 1
+            lane = await self._free.get()
+            try:
+                yield lane
+            finally:
+                self._free.put_nowait(lane)
