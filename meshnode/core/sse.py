@@ -12,6 +12,11 @@ DONE_EVENT = b"data: [DONE]\n\n"
 _CR = ord("\r")
 
 
+def data_event(data: bytes) -> bytes:
+    """Encode one line of data as an event."""
+    return b"data: " + data + b"\n\n"
+
+
 class SseParser:
     """Splits a byte stream into events, each including its terminating blank line."""
 

@@ -1,6 +1,7 @@
 """Normalizes answers for comparison.
 
-`same_form` applies SQuAD normalization (Rajpurkar 2016): lower case, without punctuation, articles or extra whitespace.
+`normalize_together` applies SQuAD normalization (Rajpurkar 2016): lower case, without punctuation, articles or extra
+whitespace.
 That was designed for names and phrases, so this version preserves:
 
     signs and decimal points   "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000"
@@ -44,7 +45,7 @@ def normalize(text: str) -> str:
     return " ".join(_ARTICLES.sub(" ", text).split())
 
 
-def same_form(*texts: str) -> list[str]:
+def normalize_together(*texts: str) -> list[str]:
     """Normalize strings together, skipping any step that would make one of them empty."""
     plain = [unicodedata.normalize("NFD", without_latex(text.translate(PLAIN))).lower() for text in texts]
     bare = [_without_punctuation(text) for text in plain]
@@ -101,7 +102,7 @@ def text_of(value: Any) -> str:
 def are_equal(one: Any, other: Any) -> bool:
     """Return whether two answers are equivalent. A number equals its string form."""
     if isinstance(one, str) and isinstance(other, str):
-        first, second = same_form(one, other)
+        first, second = normalize_together(one, other)
         return first == second
     if isinstance(one, list | tuple | dict) or isinstance(other, list | tuple | dict):
         return bool(one == other)
@@ -132,4 +133,4 @@ def _plain_number(value: Any) -> float | None:
 
 def words_of(*texts: str) -> list[Sequence[str]]:
     """Return the normalized words of each string."""
-    return [text.split() for text in same_form(*texts)]
+    return [text.split() for text in normalize_together(*texts)]

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.answer_extraction import choice_of, final_text, number_of
-from meshnode.evaluation.answer_normalization import are_equal, same_form, text_of, words_of
+from meshnode.evaluation.answer_normalization import are_equal, normalize_together, text_of, words_of
 from meshnode.evaluation.answer_normalization import normalize as normalize
 from meshnode.models.request_types import Origin
 from meshnode.programs.adapters import wrap_metric
@@ -140,7 +140,7 @@ def f1(example: Any, prediction: Any, trace: object = None) -> float:
 def semantic(example: Any, prediction: Any, trace: object = None) -> float:
     """Return the best TF-IDF cosine similarity over the reference answers, from 0 to 1."""
     given = _response(prediction)
-    return max(_tf_idf_cosine(*same_form(given, text_of(right))) for right in _right_answers(example))
+    return max(_tf_idf_cosine(*normalize_together(given, text_of(right))) for right in _right_answers(example))
 
 
 def number(example: Any, prediction: Any, trace: object = None) -> bool:
@@ -232,7 +232,7 @@ def _right_answers(example: Any) -> Sequence[Any]:
 def _is_in(right: str, given: str) -> bool:
     if len(right.strip(" ().:")) == 1 and right.strip(" ().:").isalpha():
         return choice_of(given) == choice_of(right)
-    words, text = same_form(right, given)
+    words, text = normalize_together(right, given)
     return bool(words) and f" {words} " in f" {text} "
 
 

@@ -70,7 +70,7 @@ STORMS: dict[str, Callable[..., Upheaval]] = {
 
 
 def memberlist_s(count: int) -> float:
-    """When memberlist's figures let all know a death: noticed, asked indirectly, suspected, told.
+    """The time until all nodes know of a death with memberlist's settings: probes, suspicion and gossip.
 
     Mean time until somebody probes it e/(e - 1) intervals of 1 s, one interval until the accusation, the shortest
     suspicion 4 * max(1, log10 N) s, and the epidemic's time.

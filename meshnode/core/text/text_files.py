@@ -68,7 +68,7 @@ def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> 
         line = data.count(b"\n", 0, mark + failure.start) + 1
         raise error(f"{where}, line {line}: {not_unicode(where.rpartition(' ')[2], data)}") from None
     if "\0" in text:
-        raise error(f"{where}: is not text")
+        raise error(f"{where}: is not text; choose a text file")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 

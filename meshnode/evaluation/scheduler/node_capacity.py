@@ -16,6 +16,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError
 
 LATENCY_WEIGHT = 0.2  # of the newest sample in the moving average
@@ -127,7 +128,7 @@ class NodeCapacity:
         """
         if now < self.blocked_until:
             return
-        self.blocked_until = now + min(LONGEST_BLOCK_TICKS, FIRST_BLOCK_TICKS << min(self.failures, 10))
+        self.blocked_until = now + backoff_delay(FIRST_BLOCK_TICKS, LONGEST_BLOCK_TICKS, doublings=self.failures)
         self.failures += 1
         self.window = 1
 

@@ -38,6 +38,7 @@ import random
 from collections import deque
 from dataclasses import dataclass, field
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.node_capacity import NodeCapacity, choose
@@ -195,7 +196,7 @@ class Plan:
         example.kept = call, node.name
         again = pause_ticks > 0 and bool(self._good) and example.sends < self._limits.max_attempts
         if again:
-            node.refused(self._now, pause_ticks << min(example.sends - 1, 10))
+            node.refused(self._now, backoff_delay(pause_ticks, 1024 * pause_ticks, doublings=example.sends - 1))
         else:
             example.avoid.add(node.name)
             if self._has_untried_node(example):

@@ -80,7 +80,7 @@ class RunHeartbeat:
             try:
                 run = self._runs.load_run(self._run_id)
                 owner = run_by(run.summary)
-                if run.state != "running" or owner is None or not owner.is_us:
+                if run.state != "running" or owner is None or not owner.is_current_process:
                     return  # another process resumed it while this machine slept
                 claim_run(self._runs, self._run_id)
             except StorageError:

@@ -35,7 +35,7 @@ class RunOwner(msgspec.Struct, frozen=True):
         return is_running(self.pid, self.started)
 
     @property
-    def is_us(self) -> bool:
+    def is_current_process(self) -> bool:
         """Whether the owner is the current process."""
         return self.is_here and (self.pid, self.started) == (os.getpid(), _started(os.getpid()))
 

@@ -33,6 +33,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from meshnode.core.sse import DONE_EVENT, data_event
 from meshnode.errors import InvalidInput
 from meshnode.models.embedded import nearest_neighbour
 from meshnode.models.embedded.prompt_parsing import Message
@@ -304,8 +305,8 @@ def _chunks(head: dict[str, Any], text: str, choices: int, usage: dict[str, int]
 
 def _events(chunks: Iterator[dict[str, Any]]) -> Iterator[bytes]:
     for chunk in chunks:
-        yield b"data: " + msgspec.json.encode(chunk) + b"\n\n"
-    yield b"data: [DONE]\n\n"
+        yield data_event(msgspec.json.encode(chunk))
+    yield DONE_EVENT
 
 
 def _named_events(chunks: Iterator[dict[str, Any]], request: dict[str, Any]) -> Iterator[bytes]:

@@ -51,7 +51,7 @@ def with_limits(
     spending: SpendRecords,
     throttle: Throttle | None = None,
 ) -> Backend:
-    """Wrap a backend to enforce the mesh's limits and record spending. throttle: the one whose slots requests hold."""
+    """Wrap a backend to enforce the mesh's limits and record spending. throttle: the endpoint's concurrency limit."""
     return _LimitedBackend(backend, name, settings, limits, spending, throttle).answer
 
 
@@ -196,7 +196,7 @@ class _LimitedBackend:
         usage.money, usage.details = cost, None
 
     def _unreported_cost(self, admission: _Admission, partial: Usage) -> int:
-        """Return the charge for a request without final usage: its reservation, less any input known to be cheaper."""
+        """Estimate the cost without final usage: reported input plus the longest output, at most the reservation."""
         if self._price is None or not partial.prompt or admission.risk == "hidden input":
             return admission.charge.money
         longest = msgspec.structs.replace(partial, completion=self._estimator.longest_output(admission.profile))

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from meshnode.core.sse import DONE, data_of
+from meshnode.core.sse import DONE, data_event, data_of
 from meshnode.models.json_bodies import encode
 from meshnode.models.response_stream import EventFilter
 from meshnode.models.translation.failures import generation_failed, raise_if_error, reading_response
@@ -70,4 +70,4 @@ def event_of(payload: Mapping[str, Any]) -> bytes:
     """Encode a server-sent event, named after its `type` field if it has one."""
     name = payload.get("type")
     head = f"event: {name}\n".encode() if name is not None else b""
-    return head + b"data: " + encode(payload) + b"\n\n"
+    return head + data_event(encode(payload))

@@ -13,6 +13,7 @@ import msgspec
 
 from meshnode import recovery
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.sse import DONE_EVENT, data_event
 from meshnode.errors import MeshError, RemoteError
 from meshnode.models.request_types import Form
 
@@ -89,7 +90,7 @@ def as_events(form: Form, body: bytes) -> bytes:
     try:
         answer = msgspec.json.decode(body, type=dict[str, Any])
         if form == "completions":  # its chunks have the shape of a complete response
-            return b"data: " + msgspec.json.encode(answer) + b"\n\ndata: [DONE]\n\n"
+            return data_event(msgspec.json.encode(answer)) + DONE_EVENT
         choices = [
             {
                 "index": choice.get("index", at),
@@ -103,7 +104,7 @@ def as_events(form: Form, body: bytes) -> bytes:
     if not choices:
         raise RemoteError("this model server does not stream; retry without `stream`", code="bad_answer")
     chunk = {**answer, "object": "chat.completion.chunk", "choices": choices}
-    return b"data: " + msgspec.json.encode(chunk) + b"\n\ndata: [DONE]\n\n"
+    return data_event(msgspec.json.encode(chunk)) + DONE_EVENT
 
 
 def _delta(message: dict[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import asyncio
 
 from starlette.types import Receive, Scope, Send
 
+from meshnode.core.sse import data_event
 from meshnode.server.status.mesh_status import LiveMeshStatus
 
 PAUSE_S = 0.1
@@ -38,7 +39,7 @@ class EventsEndpoint:
             await _write(send, b"retry: %d\n\n" % RETRY_MS)
             while True:
                 if await viewer.changed(BEAT_S):
-                    await _write(send, b"data: " + viewer.take() + b"\n\n")
+                    await _write(send, data_event(viewer.take()))
                     await asyncio.sleep(PAUSE_S)
                 else:
                     await _write(send, b":\n\n")

@@ -124,7 +124,7 @@ class VoterManager:
                     if node not in now.members:
                         if len(now.members) >= self._target:
                             raise InvalidInput(
-                                f"there are already {len(now.members)} voters and learners; see `voters`"
+                                f"there are already {len(now.members)} voters and learners; see the `voters` setting"
                             )
                         replica.change(Configuration(now.voters, (*now.learners, node)))
                         await self._until(lambda: node in replica.configuration.members)

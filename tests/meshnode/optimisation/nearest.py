@@ -20,7 +20,7 @@ def examples(count: int = 60) -> list[dict[str, Any]]:
 
 
 class Program:
-    """Counts its runs, by state and example; `variables["skew"]` moves what it is asked."""
+    """Counts its runs, by state and example; `variables["skew"]` shifts its input."""
 
     def __init__(self) -> None:
         self.runs: Counter[tuple[str, int]] = Counter()

@@ -98,7 +98,7 @@ async def test_a_task_whose_worker_died_once_is_tried_again(processes: WorkerPoo
 
 @pytest.fixture
 def asked_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Workers are asked for a word ten times as often, so that a short silence is one already.
+    """Ping workers ten times as often, so that a short silence counts as a hang.
 
     One that is not given the processor is not silent to the pool, which looks at what the kernel says of it.
     """

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tests.simulation.raft.world import World
 
 Reply = Callable[[str, Any], None]
-"""Called with "done" and an outcome, or with "retry" and whom to ask (or None), or with "unknown"."""
+"""Called with "done" and an outcome, or with "retry" and the node to contact (or None), or with "unknown"."""
 
 
 class Answer:

@@ -1,4 +1,4 @@
-"""Which claim wins: SWIM's precedence, checked as a rule and as a merge that must not depend on order."""
+"""SWIM's precedence between claims, checked as a rule and as a merge that must not depend on order."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ def exact(example: Any, prediction: Any, trace: Any = None) -> bool:
 
 @pytest.fixture
 def ran_on_the_mesh(mesh: meshnode.BlockingMesh) -> Callable[[], int]:
-    """How many forwards the nodes did since the test began; none may have run here."""
+    """Count the forward calls that nodes have run in this test, and assert that none ran locally."""
     before = mesh.dspy_statistics()
 
     def count() -> int:

@@ -17,8 +17,9 @@ from meshnode.models.translation.standard_chat import to_standard_chat
 
 
 class Model:
-    """Answers questions by the nearest demonstration, and asked for anything else (an instruction, advice), makes up a
-    text from the prompt's digest. An instruction so made helps some of the questions that no demonstration does.
+    """Answers questions by the nearest demonstration, and any other prompt with text derived from its digest.
+
+    An instruction generated that way helps with some of the questions that no demonstration covers.
     """
 
     def __init__(self) -> None:

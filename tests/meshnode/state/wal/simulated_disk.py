@@ -1,4 +1,4 @@
-"""A disk in memory that forgets what was not synced, tears writes at sectors, and fails when told to.
+"""An in-memory disk that loses unsynced data, tears writes at sector boundaries, and fails on demand.
 
 A crash keeps, of each file, what was synced and a random subset of the sectors written since; of each directory, the
 names that were synced and a random subset of the changes since. Both are harsher than journaling file systems are.
