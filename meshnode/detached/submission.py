@@ -35,6 +35,7 @@ from meshnode.evaluation.state_loading import state_as_json, state_as_object
 from meshnode.evaluation.store.copies import Delta, fence_of
 from meshnode.evaluation.store.runs import Checkpoint, Run, new_run
 from meshnode.mesh import Mesh
+from meshnode.optimisation.base_state import default_base
 from meshnode.optimisation.state_precheck import BuildOnly
 
 BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
@@ -76,7 +77,9 @@ class Submitter:
         if name is not None and not is_run_name(name):
             raise InvalidInput(f"{name!r} cannot name a run; use 1 to 64 letters, digits, '.', '_' or '-', not 'last'")
         options = await _portable(kind, program, options)
-        budget = options.pop("budget", None) if kind == EVALUATION else None
+        budget = options.pop("budget" if kind == EVALUATION else "budget_usd", None)
+        if kind != EVALUATION and "base" not in options:  # the promotion may be rolled back before a failover
+            options["base"] = await default_base(self._mesh, program, None, None)
         if budget is not None:
             budget_limit("", budget := float(budget))
         stored = inputs.encode_options(options)

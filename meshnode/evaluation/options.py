@@ -119,6 +119,7 @@ EVALUATE: Mapping[str, _Rule] = {
 OPTIMIZE: Mapping[str, _Rule] = {
     **_COMMON,
     "budget": _INTEGER,
+    "budget_usd": _NUMBER.or_none(),
     "checkpoint_every": _INTEGER,
     "instructions": _Rule(_are_texts, "a list of strings"),
     "max_demos": _INTEGER,

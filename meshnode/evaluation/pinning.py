@@ -6,18 +6,14 @@ import asyncio
 from collections.abc import Collection
 from typing import Any
 
-import structlog
-
 from meshnode.core.serialization import unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.suggestions import did_you_mean
-from meshnode.errors import NoLeader, UnknownMethod
-from meshnode.evaluation.promoted_state import AS_BUILT, Promotion, starting_promotion
+from meshnode.errors import UnknownMethod
+from meshnode.evaluation.promoted_state import Promotion, promotion_for_run
 from meshnode.mesh import Mesh
 from meshnode.models.advertisements import GetOffers
 from meshnode.state.variables import Variables
-
-log = structlog.get_logger("meshnode.evaluation")
 
 PINNED = "pinned_variables"  # the run setting that holds their values
 OFFERS_S = 2.0  # a node that has just joined may not know the models yet
@@ -39,12 +35,8 @@ class Pins:
         return self._variables.all() | (unpack(session) if session else {})
 
     async def promotion(self, program: str) -> Promotion:
-        """Return a program's promoted version. Evaluation needs no quorum, so an unknown one is only a warning."""
-        try:
-            return await starting_promotion(self._mesh, program)
-        except NoLeader:
-            log.warning(f"evaluating {program!r} as built: without a leader, its promoted state is unknown")
-            return AS_BUILT
+        """Return a program's promoted version."""
+        return await promotion_for_run(self._mesh, program)
 
 
 async def require_model(mesh: Mesh, model: str) -> None:

@@ -12,10 +12,14 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
+import structlog
+
 from consensus.machines.formats import SINCE
 from consensus.machines.promotions import Promote, Version
 from meshnode.errors import MeshError, NoLeader
 from meshnode.mesh import Mesh, State
+
+log = structlog.get_logger("meshnode.evaluation")
 
 BARRIER_S = 2.0
 EMPTY = b"{}"
@@ -69,6 +73,15 @@ async def starting_promotion(mesh: Mesh, program: str) -> Promotion:
         with suppress(MeshError):
             await mesh.state.barrier("linearizable", BARRIER_S)
     return await current_promotion(mesh, program)
+
+
+async def promotion_for_run(mesh: Mesh, program: str) -> Promotion:
+    """Like `starting_promotion`, but only warns if the state is unknown, because experiments need no quorum."""
+    try:
+        return await starting_promotion(mesh, program)
+    except NoLeader:
+        log.warning(f"evaluating {program!r} as built: without a leader, its promoted state is unknown")
+        return AS_BUILT
 
 
 @lru_cache(maxsize=32)

@@ -19,12 +19,12 @@ import structlog
 
 from meshnode.core.config.node import Config
 from meshnode.detached.blocking_api import BlockingDetachedRuns
-from meshnode.errors import AppError, Closed
-from meshnode.evaluation.promoted_state import starting_promotion
+from meshnode.errors import AppError, Closed, InvalidInput
+from meshnode.evaluation.promoted_state import promotion_for_run
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.store.remote import RemoteRuns
 from meshnode.evaluation.store.runs import LAST, Run
-from meshnode.integrations.dspy_provider import bind_gateway_socket, offer
+from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
 from meshnode.mesh import Member
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from meshnode.integrations.dspy.link import Link
     from meshnode.integrations.dspy.optimizers import MeshBootstrapFewShot, MeshEvaluate, MeshRandomSearch
     from meshnode.integrations.dspy.session import DspySession
+    from meshnode.models.request_types import Answer, Call
     from meshnode.optimisation.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
@@ -106,7 +107,13 @@ class BlockingMesh:
     @property
     def models(self) -> BlockingModels:
         """The models of the whole mesh: `mesh.models.chat("small", "Why is the sky blue?").text`."""
-        return BlockingModels(self._node.models.ask, self._submit)
+        return BlockingModels(self._request_model, self._submit)
+
+    async def _request_model(self, call: Call) -> Answer:
+        """Send a model request, at the cost of the named run if one is open."""
+        if run := named_run():
+            call = msgspec.structs.replace(call, origin=msgspec.structs.replace(call.origin, run=run))
+        return await self._node.models.ask(call)
 
     @property
     def detached(self) -> BlockingDetachedRuns:
@@ -124,7 +131,7 @@ class BlockingMesh:
         return BlockingEcosystems(self._run, self._node.ecosystems)
 
     @overload
-    def session(self, *, run: str, runs: str | None = None) -> DspySession: ...
+    def session(self, *, run: str, runs: str | None = None, budget_usd: float | None = None) -> DspySession: ...
 
     @overload
     def session(self, *, ttl_s: float = 30.0, metadata: Mapping[str, str] | None = None) -> BlockingSession: ...
@@ -134,19 +141,23 @@ class BlockingMesh:
         *,
         run: str | None = None,
         runs: str | None = None,
+        budget_usd: float | None = None,
         ttl_s: float = 30.0,
         metadata: Mapping[str, str] | None = None,
     ) -> DspySession | BlockingSession:
         """Return a session for use in a `with` block.
 
         With `run`, it records each forward call of remote DSPy programs, so a rerun repeats none. `runs` is the store,
-        as for `storage.open_runs`; the default is the user's store.
+        as for `storage.open_runs`; the default is the user's store. `budget_usd` caps all its requests to mesh models.
 
         Without `run`, it works like `Node.session`: its variables are removed when it ends.
         """
         if run is not None:
-            recorded: DspySession = self._dspy("session").DspySession(self._linked(), run, runs, self._node.mesh_id)
+            make = self._dspy("session").DspySession
+            recorded: DspySession = make(self._linked(), run, runs, self._node.mesh_id, budget_usd=budget_usd)
             return recorded
+        if budget_usd is not None:
+            raise InvalidInput('a budget needs a named run; write session(run="NAME", budget_usd=…)')
         return BlockingSession(self._run, self._node.session(ttl_s=ttl_s, metadata=metadata))
 
     def slots(self) -> int:
@@ -229,7 +240,7 @@ class BlockingMesh:
         path); by default, its promoted state. Raises AppError for an unknown program.
         """
         if program is None:
-            program = self._run(starting_promotion(self._node.mesh, name)).state
+            program = self._run(promotion_for_run(self._node.mesh, name)).state
         made = self._dspy("proxy").remote(self._linked(), name, program)
         self._warn_of_version(name)
         return made

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
-from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
+from meshnode.errors import AppError, Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.programs.roles import Group
@@ -24,6 +24,7 @@ from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Use
+from meshnode.workers.deploy.build_check import check_builds
 from meshnode.workers.deploy.initial_app import PendingApp
 from meshnode.workers.deploy.receiver import AppReceiver, open_app_store
 from meshnode.workers.deploy.reload import Reload, Reloaded
@@ -60,7 +61,7 @@ class TaskService:
         self._app_store = open_app_store(config)
         self._folder = self._app_store.folder if self._app_store is not None else None
         self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
-        self._receiver = AppReceiver(mesh, self._app_store, self._load_from, self._folders)
+        self._receiver = AppReceiver(mesh, self._app_store, self._load_from, self._folders, self._check_builds)
         self._receiver.serve()
         self._mesh = mesh
         self._variables: State | None = None
@@ -136,7 +137,7 @@ class TaskService:
         return Reloaded(pool.version, sorted(pool.programs()))
 
     async def _load_from(self, folder: Path | None) -> Reloaded:
-        """Switch to the app in a folder, rolling back if it does not load."""
+        """Switch to the app in a folder, rolling back if it does not load. None is the local app, if there is one."""
         before = self._folder
         self._set_folder(folder)
         try:
@@ -144,12 +145,39 @@ class TaskService:
                 await self._started()
             else:
                 await self._pool.reload()
-        except BaseException:
+        except BaseException as error:
+            if folder is None and isinstance(error, AppError):
+                log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
+                await self._unload()
+                return Reloaded("", [])
             self._set_folder(before)
             raise
         self.advertise()
         assert self._pool is not None, "it was started"
         return Reloaded(self._pool.version, sorted(self._pool.programs()))
+
+    async def _check_builds(self, folder: Path) -> None:
+        assert self._app is not None, "a node that accepts apps has one, or a placeholder"
+        host = ProcessHost(self._app.location or "", self._environment, folder=folder)
+        await check_builds(self._mesh, self._app, host)
+
+    async def _unload(self) -> None:
+        """Stop offering programs, and close the pool once its tasks have finished."""
+        pool, self._pool, self._starting = self._pool, None, None
+        self._app = PendingApp(self._config.app or "")
+        self._offered, self._version = frozenset(), ""
+        if self._pushing is not None:
+            self._pushing.stop()
+            self._pushing = None
+        if self._load is not None and self._offer is not None and self._on_version is not None:
+            self._load(0, 0)
+            self._offer(())
+            self._on_version("")
+        if pool is not None:
+            try:
+                await pool.drain(self._config.drain_timeout_s)
+            finally:
+                await pool.close()
 
     def _set_folder(self, folder: Path | None) -> None:
         self._folder = folder

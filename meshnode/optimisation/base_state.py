@@ -6,7 +6,7 @@ import asyncio
 from contextlib import closing, nullcontext
 from typing import Any
 
-from meshnode.evaluation.promoted_state import EMPTY, retained_promotions, starting_promotion
+from meshnode.evaluation.promoted_state import EMPTY, promotion_for_run, retained_promotions
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.runs import Runs, resolve_run
@@ -16,13 +16,13 @@ from meshnode.optimisation.search_space import State, digest
 
 
 async def default_base(mesh: Mesh, program: str, run: str | None, runs: Runs | str | None) -> State:
-    """Return the promoted state, or for a resumed run the one that it started with. Raises NoLeader."""
+    """Return the promoted state, or for a resumed run the one that it started with."""
     if run is None:
-        return state_as_object((await starting_promotion(mesh, program)).state or EMPTY)
+        return state_as_object((await promotion_for_run(mesh, program)).state or EMPTY)
     wanted, stored = await asyncio.to_thread(_stored_base, run, runs)
     if stored is not None or wanted in (None, digest({})):
         return stored or {}
-    await starting_promotion(mesh, program)
+    await promotion_for_run(mesh, program)
     retained = (state_as_object(one.state or EMPTY) for one in retained_promotions(mesh.state, program))
     return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
 

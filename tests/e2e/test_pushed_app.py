@@ -72,7 +72,10 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
         return {row["prediction"]["answer"] for row in rows}
 
     write(folder, "1")
-    output = push().stderr
+    refused = push("--to", "c", check=False)
+    assert refused.returncode == 1
+    assert "no-such-key" in refused.stderr
+    output = push("--skip-build").stderr
     versions = {line.split()[0]: line.split()[3] for line in output.splitlines() if " runs version " in line}
     assert set(versions) == {"b", "c"}
     assert len(set(versions.values())) == 1
@@ -83,6 +86,10 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
         "both hosts to advertise",
     )
     assert answers() == {"11"}
+    assert "c runs no app" in cluster.meshnode("app", "rollback", "--to", "c", "--node", "a").stderr
+    wait_until(lambda: cluster.json("programs", "--node", "a")[0]["nodes"] == ["b"], "c to withdraw its programs")
+    cluster.meshnode("app", "rollback", "--to", "c", "--node", "a")
+    wait_until(lambda: cluster.json("programs", "--node", "a")[0]["nodes"] == ["b", "c"], "c to offer them again")
     cluster.meshnode("eval", "keyed", str(cluster.folder / "8.jsonl"), "--metric", "exact", "--node", "a", check=False)
     wait_until(lambda: "unable" in cluster.json("programs", "--node", "a")[0], "a host to report the build failure")
     keyed, marked = cluster.json("programs", "--node", "a")
@@ -95,6 +102,7 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
     assert "program keyed on" in checked.stdout
 
     write(folder, "2")
+    (folder / "no-such-key").write_text("it exists now")
     with ThreadPoolExecutor() as pool:
         in_flight = pool.submit(answers, 200, 0.1)
         wait_until(lambda: any(one["busy"] for one in cluster.members(a)), "the evaluation to begin")

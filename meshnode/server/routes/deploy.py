@@ -1,7 +1,8 @@
 """App deployment over HTTP.
 
 GET /app             the hosts that accept apps, and their deployed versions
-POST /app/push       {"files": [{"path", "data" (base64), "executable"}], "to": [names], "tags": {K: V}}
+POST /app/push       {"files": [{"path", "data" (base64), "executable"}], "to": [names], "tags": {K: V},
+                      "skip_build": false}
 POST /app/rollback   {"to": [names], "tags": {K: V}}
 
 Both POSTs return {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or {"host", "error"}],
@@ -50,6 +51,7 @@ class PushBody(HostSelection, forbid_unknown_fields=True, kw_only=True):
     """Body of POST /app/push."""
 
     files: list[SentFile]
+    skip_build: bool = False
 
 
 class AppRoutes:
@@ -75,7 +77,8 @@ class AppRoutes:
         content = await read_body(request, MAX_BODY_BYTES)
         body = await asyncio.to_thread(_decoded, content, PushBody)  # large, so decode off the event loop
         files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
-        return self._report("app.push", await push(self._node.mesh, files, body.to, body.tags))
+        hosts = await push(self._node.mesh, files, body.to, body.tags, skip_build=body.skip_build)
+        return self._report("app.push", hosts)
 
     async def rollback(self, request: Request) -> Response:
         """Roll the selected hosts back to their previous app."""

@@ -4,6 +4,7 @@
     secret_files   detects files that hold secrets
     bundle         path validation and size limits
     app_store      stores received apps and switches between them atomically
+    build_check    builds the programs of a pushed app in a temporary worker
     receiver       accepts a push, and activates it once new workers have loaded it
     sender         sends each host the files it lacks
 

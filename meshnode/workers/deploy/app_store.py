@@ -56,7 +56,7 @@ class Deployment(msgspec.Struct, frozen=True):
 
 
 class AppStoreState(msgspec.Struct, frozen=True):
-    """The current deployment and the rollback target."""
+    """The current deployment and the rollback target. None stands for what the host runs without a push."""
 
     current: Deployment | None = None
     previous: Deployment | None = None
@@ -94,7 +94,7 @@ class AppStore:
 
     @property
     def folder(self) -> Path | None:
-        """The current app's folder, or None before the first push."""
+        """The current app's folder, or None if no pushed app is current."""
         return self.root / self.state.current.folder if self.state.current is not None else None
 
     def files(self) -> list[File]:
@@ -134,16 +134,17 @@ class AppStore:
             raise
         return deployment, _changes(before, {one.path: one for one in files})
 
-    def changes_to(self, other: Deployment) -> FileChanges:
+    def changes_to(self, other: Deployment | None) -> FileChanges:
         """Compare the current app with another stored one."""
         return _changes(self._files_by_path(self.state.current), self._files_by_path(other))
 
-    def switch(self, deployment: Deployment) -> None:
+    def switch(self, deployment: Deployment | None) -> None:
         """Make an app the current one, durably. Raises MeshError on a disk error.
 
         Pushing identical files leaves the rollback target unchanged.
         """
-        is_same = self.state.current is not None and self.state.current.digest == deployment.digest
+        current = self.state.current
+        is_same = current is not None and deployment is not None and current.digest == deployment.digest
         state = AppStoreState(deployment, self.state.previous if is_same else self.state.current)
         try:
             write_atomic(self.root / STATE, msgspec.json.encode(state))
@@ -218,8 +219,10 @@ class AppStore:
             state = msgspec.json.decode(path.read_bytes(), type=AppStoreState)
         except UNDECODABLE:
             raise ConfigError(f"{path} can't be read; remove it, and push the app again") from None
-        if state.current is None:
+        if state == AppStoreState():
             raise ConfigError(f"{path} was not written by a node; move it, or name another directory in --accept-apps")
+        if state.current is None:
+            return state  # its first push was rolled back
         if not (self.root / state.current.folder).is_dir():
             raise ConfigError(f"{self.root / state.current.folder} is gone; remove {path}, and push the app again")
         if state.previous is not None and state.current.digest == state.previous.digest:

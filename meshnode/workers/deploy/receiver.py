@@ -1,6 +1,6 @@
-"""Receives pushed apps, if enabled, and activates them only if they load.
+"""Receives pushed apps, if enabled, and activates them only if their programs build.
 
-    write a new folder -> new workers load it -> update state.json -> old workers drain -> prune
+    write a new folder -> build its programs -> new workers load it -> update state.json -> old workers drain -> prune
 
 A crash before the update leaves the old app active. Concurrent pushes are rejected.
 """
@@ -58,13 +58,14 @@ class DeployResult(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DeployApp(Request[DeployResult], array_like=True, frozen=True):
-    """Request to deploy an app. Fails with InvalidInput, TooLarge, Overloaded, or AppError if it does not load."""
+    """Request to deploy an app. Fails with InvalidInput, TooLarge, Overloaded, or AppError if it does not build."""
 
     command: ClassVar[str] = "mesh.app.take"
     channel: ClassVar[ChannelName] = "inference"  # the channel for large messages
     reply: ClassVar[type[DeployResult]] = DeployResult
 
     files: list[File]
+    skip_build: bool = False  # only load the app
 
 
 class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
@@ -93,7 +94,8 @@ def open_app_store(config: Config) -> AppStore | None:
 class AppReceiver:
     """Handles deployment requests.
 
-    load(folder): reloads the workers from that folder. in_use(): the folders that workers still run from.
+    load(folder): reloads the workers from that folder; None is the host's own app, or none at all.
+    in_use(): the folders that workers still run from. check(folder): raises unless its programs build.
     """
 
     def __init__(
@@ -102,11 +104,13 @@ class AppReceiver:
         store: AppStore | None,
         load: Callable[[Path | None], Awaitable[Reloaded]],
         in_use: Callable[[], Collection[Path]],
+        check: Callable[[Path], Awaitable[None]],
     ) -> None:
         self._mesh = mesh
         self._store = store
         self._load = load
         self._in_use = in_use
+        self._check = check
         self._deploying: asyncio.Task[DeployResult] | None = None
 
     def serve(self) -> None:
@@ -130,14 +134,14 @@ class AppReceiver:
 
         async def take() -> DeployResult:
             deployment, changes = await asyncio.to_thread(store.write, message.files, sender)
-            return await self._run(store, deployment, changes)
+            return await self._run(store, deployment, changes, None if message.skip_build else self._check)
 
         return await self._run_exclusive(take())
 
     async def _roll_back(self, _: RollBackApp, __: Caller) -> DeployResult:
         store = self._accepting()
         previous = store.state.previous
-        if previous is None:
+        if previous is None and store.state.current is None:
             raise InvalidInput("this host has no earlier app to roll back to")
 
         async def back() -> DeployResult:
@@ -164,10 +168,18 @@ class AppReceiver:
         if not taking.cancelled() and (error := taking.exception()) is not None:
             log.warning("app deployment failed", error=str(error))
 
-    async def _run(self, store: AppStore, deployment: Deployment, changes: FileChanges) -> DeployResult:
-        before = store.folder
+    async def _run(
+        self,
+        store: AppStore,
+        deployment: Deployment | None,
+        changes: FileChanges,
+        check: Callable[[Path], Awaitable[None]] | None = None,
+    ) -> DeployResult:
+        before, folder = store.folder, None if deployment is None else store.root / deployment.folder
         try:
-            reloaded = await self._load(store.root / deployment.folder)
+            if check is not None and folder is not None:
+                await check(folder)
+            reloaded = await self._load(folder)
             try:
                 await asyncio.to_thread(store.switch, deployment)
             except MeshError:
@@ -175,7 +187,12 @@ class AppReceiver:
                 raise
         finally:
             await asyncio.to_thread(store.prune, self._in_use())
-        log.info("app deployed", sender=deployment.sender, version=reloaded.version, folder=deployment.folder)
+        log.info(
+            "app deployed",
+            sender=deployment and deployment.sender,
+            version=reloaded.version,
+            folder=folder and folder.name,
+        )
         return DeployResult(reloaded.version, reloaded.programs, changes)
 
     async def close(self) -> None:

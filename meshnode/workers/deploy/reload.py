@@ -15,7 +15,7 @@ from channels.transport import ChannelName
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, Mesh, Request
 
-TIMEOUT_S = 200.0  # loading may take a minute, and restarts if the files change meanwhile
+TIMEOUT_S = 600.0  # loading may take a minute and restarts if the files change; a push also builds every program
 
 
 class Reloaded(msgspec.Struct, array_like=True, frozen=True):

@@ -28,11 +28,13 @@ MAX_IN_FLIGHT_BYTES = 64 * 2**20  # in flight across all hosts
 HostResult = dict[str, Any]
 
 
-async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mapping[str, str]) -> list[HostResult]:
+async def push(
+    mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mapping[str, str], *, skip_build: bool = False
+) -> list[HostResult]:
     """Deploy an app and return each host's result, sorted by name.
 
-    to: names or ids; empty means all hosts that accept apps. tags: required host tags. Raises InvalidInput or TooLarge
-    for invalid files, and InvalidInput if no host matches.
+    to: names or ids; empty means all hosts that accept apps. tags: required host tags. skip_build: switch without
+    building the programs first. Raises InvalidInput or TooLarge for invalid files, and InvalidInput if no host matches.
     """
     check(files)
     semaphore = asyncio.Semaphore(max(1, MAX_IN_FLIGHT_BYTES // max(1, sum(one.size for one in files))))
@@ -43,7 +45,7 @@ async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mappi
             one if known.get(one.path) != one.digest else msgspec.structs.replace(one, data=None) for one in files
         ]
         async with semaphore:
-            return await mesh.request(member.node_id, DeployApp(lacking), timeout_s=TIMEOUT_S)
+            return await mesh.request(member.node_id, DeployApp(lacking, skip_build), timeout_s=TIMEOUT_S)
 
     return await _each(mesh, to, tags, send)
 
@@ -64,7 +66,7 @@ async def deploy_statuses(mesh: Mesh, members: Sequence[Member]) -> list[HostRes
             "version": member.app,
             "sender": status.current.sender if status.current else None,
             "at": status.current.at if status.current else None,
-            "can_go_back": status.previous is not None,
+            "can_go_back": status.previous is not None or status.current is not None,
         }
         for member, status in hosts
         if isinstance(status, DeployStatus) and status.accepts

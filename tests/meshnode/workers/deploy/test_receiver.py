@@ -21,8 +21,8 @@ class Host:
     def __init__(self, kept):
         self.answers = {}
         self.loaded = []
-        self.loads = lambda folder: None
-        self.hosting = AppReceiver(self, kept, self._load, set)
+        self.loads = self.builds = lambda folder: None
+        self.hosting = AppReceiver(self, kept, self._load, set, self._check)
         self.hosting.serve()
 
     def serve(self, kind, responder):
@@ -30,6 +30,9 @@ class Host:
 
     def members(self):
         return []
+
+    async def _check(self, folder):
+        self.builds(folder)
 
     async def _load(self, folder):
         await asyncio.sleep(0)
@@ -139,8 +142,22 @@ async def test_rollback_reports_changes_after_an_identical_push(host):
     assert host.loaded[-1] == host.loaded[0]
 
 
-async def test_identical_push_creates_no_rollback_target(host):
+async def test_a_first_push_rolls_back_to_the_local_app_even_if_repeated(host, tmp_path):
     await host.ask(app("1"))
     await host.ask(app("1"))
-    with pytest.raises(InvalidInput, match="no earlier app"):
-        await host.ask(RollBackApp())
+    assert (await host.ask(RollBackApp())).changes == FileChanges(removed=["app.py"])
+    assert host.loaded[-1] is AppStore(tmp_path / "apps").folder is None
+    await host.ask(RollBackApp())
+    assert (host.loaded[-1] / "app.py").read_text() == "1"
+
+
+async def test_no_serving_worker_loads_an_app_that_does_not_build(host, tmp_path):
+    def fail(_folder):
+        raise AppError("its builder raised")
+
+    host.builds = fail
+    with pytest.raises(AppError, match="its builder raised"):
+        await host.ask(app("1"))
+    assert host.loaded == list((tmp_path / "apps").glob("0*")) == []
+    await host.ask(DeployApp(app("1").files, skip_build=True))
+    assert len(host.loaded) == 1
