@@ -26,6 +26,7 @@ from meshnode.core.runtime.garbage_collection import tune_for_serving
 from meshnode.errors import ConfigError, MeshError
 from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
+from meshnode.state.wal.disaster_recovery import forget
 
 if TYPE_CHECKING:
     from meshnode import Config
@@ -54,30 +55,44 @@ async def _serve(config: Config) -> None:
     stop_requested = _stop_on_signals()
     try:
         reject_http_seeds(config.seeds, running())
-        node = Node(config)
-        try:
-            starting = asyncio.ensure_future(node.start())
-            progress = asyncio.ensure_future(report_join_progress(config))
-            await _first_of(starting, stop_requested.wait())
-            progress.cancel()
-            if starting.done():
-                await starting
-                # By then, nodes started together have discovered each other.
-                hint_timer = asyncio.get_running_loop().call_later(HINT_DELAY_S, _log_startup_hints, node)
-                try:
-                    await _run(node, stop_requested)
-                finally:
-                    hint_timer.cancel()
-            else:
-                starting.cancel()
-                await asyncio.wait([starting])
-        finally:
-            await node.stop()
-            _schedule_forced_exit()
+        former_peer: str | None = None
+        while (former_peer := await _run_node(config, former_peer, stop_requested)) is not None:
+            if config.ready_file is not None:
+                clear_ready_file(config.ready_file)
+            if config.data_dir is not None:
+                forget(config.data_dir)  # moves the unused state aside
     except ConfigError as error:
         # The arguments were valid but a resource, such as a port, is unavailable: not a usage error.
         is_taken = isinstance(error.__context__, AddressInUse)
         raise MeshError(f"{error}{port_conflict_hint(running()) if is_taken else ''}") from None
+
+
+async def _run_node(config: Config, former_peer: str | None, stop_requested: asyncio.Event) -> str | None:
+    """Run one node. Return a former peer's address if another node should replace it and join that peer."""
+    node, rejoining = Node(config), asyncio.Event()
+    node.former_mesh.seed, node.former_mesh.restart = former_peer, rejoining.set
+    try:
+        starting = asyncio.ensure_future(node.start())
+        progress = asyncio.ensure_future(report_join_progress(config))
+        await _first_of(starting, stop_requested.wait())
+        progress.cancel()
+        if starting.done():
+            await starting
+            # By then, nodes started together have discovered each other.
+            hint_timer = asyncio.get_running_loop().call_later(HINT_DELAY_S, _log_startup_hints, node)
+            try:
+                await _run(node, stop_requested, rejoining)
+            finally:
+                hint_timer.cancel()
+        else:
+            starting.cancel()
+            await asyncio.wait([starting])
+    finally:
+        await node.stop()
+        is_final = stop_requested.is_set() or not rejoining.is_set() or sys.exc_info()[0] is not None
+        if is_final:
+            _schedule_forced_exit()
+    return None if is_final else node.former_mesh.seed
 
 
 def _schedule_forced_exit() -> None:
@@ -96,14 +111,14 @@ def _schedule_forced_exit() -> None:
     threading.Thread(target=end, name="end", daemon=True).start()
 
 
-async def _run(node: Node, stop_requested: asyncio.Event) -> None:
+async def _run(node: Node, *stops: asyncio.Event) -> None:
     with registered(node.ready, node.token, node.model_key, node.shared_key.file if node.shared_key else None):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
         _greet(node)
         _reload_on_hangup(node)
         tune_for_serving()
-        await _first_of(stop_requested.wait(), node.wait_left(), file_descriptors.watch())
+        await _first_of(*(stop.wait() for stop in stops), node.wait_left(), file_descriptors.watch())
         await node.leave()
 
 

@@ -123,6 +123,6 @@ def _addresses_of(seed: str) -> set[str]:
 
 def resolve_node_path(file: str | None, node: LocalNode) -> str | None:
     """Resolve a path against a local node's working directory."""
-    if file is None or os.path.isabs(file):
+    if file is None or node.pid is None or os.path.isabs(file):
         return file
     return os.path.join(working_directory(node.pid) or "", file)

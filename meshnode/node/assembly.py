@@ -64,7 +64,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     identity: Identity
     name: str
     directory: MemberDirectory
-    former_mesh: FormerMesh = msgspec.field(default_factory=FormerMesh)
+    former_mesh: FormerMesh
     dispatch: Dispatch
     mesh: NodeMesh
     spans: SpanRecorder | None

@@ -44,6 +44,7 @@ from meshnode.node.dispatch import Dispatch
 from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
+from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.optimisation.optimizer import optimize
@@ -100,6 +101,7 @@ class Node:
         self.shared_key = None if self._http is None else self._http.shared_key
         register_secret(self.token, *secret_values(self.config.model_dump(mode="json")))
         self.directory = MemberDirectory()
+        self.former_mesh = FormerMesh()
         self.spans = SpanRecorder(self.name) if self.config.spans else None
         self.dispatch = Dispatch(self.spans)
         self._admission = Admission(self.node_id, self.name)
@@ -165,6 +167,7 @@ class Node:
             identity=self.identity,
             name=self.name,
             directory=self.directory,
+            former_mesh=self.former_mesh,
             dispatch=self.dispatch,
             mesh=self.mesh,
             spans=self.spans,
