@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import click
 
 from meshnode.cli.doctor_findings import DoctorCheck
+from meshnode.cli.doctor_routes import check_absent, check_routes
 from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import print_json, print_table
@@ -204,14 +205,21 @@ def _node(
     ]
     key_file = keys.usable_file(given)
     checks += _own_name(found, members)
-    if key_file is not None or not keys.accepted:  # without the key it would not respond at any address
-        checks += _own_address(found, members, health["components"].get("membership", {}), key_file)
-    if not (links := _check_peer_links(found, members)).is_clean:
-        checks.append(links)
+    me: dict[str, Any] = next((member for member in members if member["node_id"] == found.node_id), {})
+    checks += check_routes(found.name or found.http, me, members) if me else ()
+    if not me.get("outbound_only"):
+        if me and (key_file is not None or not keys.accepted):  # without the key it would not respond at any address
+            checks += _own_address(found, me["address"], health["components"].get("membership", {}), key_file)
+        if not (links := _check_peer_links(found, members)).is_clean:
+            checks.append(links)
+        checks += _check_relay_ports(found, members)
     theirs = key_file or given or (keys.file if keys.held else None)
     # Clients are transient, so a dead one is not a problem.
     gone = [one for one in members if one["state"] in ("suspect", "dead") and one["role"] != "client"]
-    return checks, [UnreachableMember(one["address"], f"{one['name']} ({one['state']})", theirs) for one in gone]
+    relayed = [one for one in gone if one.get("outbound_only") or me.get("outbound_only")]
+    checks += [check_absent(one, members) for one in relayed]
+    dialable = [one for one in gone if one not in relayed]
+    return checks, [UnreachableMember(one["address"], f"{one['name']} ({one['state']})", theirs) for one in dialable]
 
 
 def _check_component(title: str, part: dict[str, Any]) -> DoctorCheck:
@@ -220,6 +228,10 @@ def _check_component(title: str, part: dict[str, Any]) -> DoctorCheck:
     from meshnode.core.host.failed_writes import ADVICE
 
     result = details(part)
+    if "outbound_only" in part and part.get("status") == "ok":
+        shown = f"outbound-only through TCP {part['relay']}, because {part['outbound_only']}"
+        advice = "" if "--outbound-only" in shown else "if peers should dial it, open those ports or set --advertise"
+        return DoctorCheck(title, True, f"ok {result}", advice, shown=shown)
     if part.get("status") in ("ok", "off"):
         return DoctorCheck(
             title, True, f"{part.get('status')} {result}".strip(), shown=result or str(part.get("status"))
@@ -252,7 +264,7 @@ def _own_name(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[Doctor
 
 
 def _own_address(
-    node: LocalNode, members: list[dict[str, Any]], membership: dict[str, Any], key_file: Path | None
+    node: LocalNode, address: str, membership: dict[str, Any], key_file: Path | None
 ) -> Iterator[DoctorCheck]:
     """Check that a local node is reachable at its advertised address.
 
@@ -261,10 +273,7 @@ def _own_address(
     from meshnode.cli.join_probe import ProbeResponse, probe_node
     from meshnode.core.addresses import split_address
 
-    me = next((member for member in members if member["node_id"] == node.node_id), None)
-    if me is None:
-        return  # a remote node, which is probed by address instead
-    name, address = f"{node.name or node.http}: advertised address", str(me["address"])
+    name = f"{node.name or node.http}: advertised address"
     advice = (
         "others use it to reach this node: start it with --advertise HOST[:PORT], using this machine's "
         f"address or its public one; behind NAT, check with `meshnode doctor {address}` on another "
@@ -290,7 +299,7 @@ def _own_address(
 
 def _check_address(address: str, key_file: Path | None, name: str = "") -> Iterator[DoctorCheck]:
     """Check everything that a joining node needs: DNS, gossip, key, clock, channels and advertised address."""
-    from meshnode.cli.join_probe import ProbeResponse, probe_node
+    from meshnode.cli.join_probe import ProbeResponse, probe_node, probe_relay
     from meshnode.core.addresses import join_address, split_address
 
     host, port = split_address(address)
@@ -312,6 +321,16 @@ def _check_address(address: str, key_file: Path | None, name: str = "") -> Itera
         if result.direct_links:
             yield _check_direct_links(f"{title}: small calls and variables, TCP {port}", {join_address(host, port): ""})
         channels = result.channels
+    elif "is outbound-only" in result:
+        advice = "run `meshnode doctor` there to see why"
+        yield DoctorCheck(f"{title}: gossip, UDP {port}", True, result.removeprefix("refused: "), advice)
+        return
+    elif relay := next(filter(None, (probe_relay(one, port, key_file) for one in found)), None):
+        summary = f"{relay.name} of mesh {relay.mesh_id[:12]} answers on TCP {port} only, so it will be the relay"
+        advice = f"a node here joins as outbound-only; to avoid the relay, allow UDP {port} and the four channel ports"
+        yield DoctorCheck(f"{title}: relay, TCP {port}", True, summary, advice)
+        yield _clock(title, relay.ahead_s)
+        return
     else:
         silent = DoctorCheck(f"{title}: gossip, UDP {port}", False, result, _no_response_advice(port, key_file))
         # With a fixed base port, the channels use the next four.
@@ -355,11 +374,24 @@ def _check_peer_links(node: LocalNode, members: list[dict[str, Any]]) -> DoctorC
         one["address"]: one["name"]
         for one in members
         if one["state"] == "alive" and one["role"] != "client" and one["node_id"] != node.node_id
-        if one.get("direct_links")
+        if one.get("direct_links") and not one.get("outbound_only")
     }
     return _check_direct_links(
         f"{node.name or node.http}: small calls and variables", dict(list(targets.items())[:MAX_CONCURRENT_PROBES])
     )
+
+
+def _check_relay_ports(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[DoctorCheck]:
+    """Report the relays of live members that a local node cannot connect to."""
+    from meshnode.core.addresses import split_address
+
+    used = {one.get("relay") for one in members if one["state"] == "alive"} - {node.node_id}
+    relays = [one for one in members if one["node_id"] in used and not one.get("outbound_only")]
+    failures = _map_concurrently(lambda relay: _tcp_error(*split_address(relay["address"])), relays)
+    for relay, failure in zip(relays, failures, strict=True):
+        if failure:
+            advice = f"allow TCP to {relay['address']}, or this node cannot call the members behind that relay"
+            yield DoctorCheck(f"{node.name or node.http}: relay {relay['name']}", False, failure, advice)
 
 
 def _no_response_advice(port: int, key_file: Path | None) -> str:

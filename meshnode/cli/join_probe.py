@@ -22,11 +22,12 @@ from meshnode.cluster.membership.messages import (
 from meshnode.cluster.membership.messages import encode as encode_message
 from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.udp_transport import Dropped, Envelope, PlainEnvelope
+from meshnode.cluster.relay.protocol import PREFIX
 from meshnode.core.decode_errors import UNDECODABLE
 
 _TIMEOUTS_S = (0.3, 0.7)  # two attempts, because a datagram may be lost
 _CONNECT_S = 2.0
-_PADDING = bytes(1100)  # nodes do not respond to shorter requests
+_PADDING = bytes(1112)  # nodes do not respond to shorter requests
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,13 @@ def probe_node(host: str, port: int, key_file: Path | None) -> ProbeResponse | s
     return over_tcp if isinstance(over_tcp, ProbeResponse) else over_udp
 
 
+def probe_relay(host: str, port: int, key_file: Path | None) -> ProbeResponse | None:
+    """Probe a node as an outbound-only joiner would. Raises ConfigError for an unusable key file."""
+    with contextlib.closing(socket.socket(_family(host), socket.SOCK_STREAM)) as probe:
+        response = _send_probe(probe, (host, port), _envelopes(key_file)[:1], "tcp", PREFIX)
+    return response if isinstance(response, ProbeResponse) else None
+
+
 def _envelopes(key_file: Path | None) -> list[Envelope]:
     if key_file is None:
         return [PlainEnvelope()]
@@ -73,17 +81,21 @@ def _envelopes(key_file: Path | None) -> list[Envelope]:
 
 
 def _send_probe(
-    probe: socket.socket, address: tuple[str, int], envelopes: Sequence[Envelope], transport: Literal["udp", "tcp"]
+    probe: socket.socket,
+    address: tuple[str, int],
+    envelopes: Sequence[Envelope],
+    transport: Literal["udp", "tcp"],
+    prefix: bytes = b"",
 ) -> ProbeResponse | str:
     try:
         probe.settimeout(_CONNECT_S)
         probe.connect(address)
-        for timeout_s in _TIMEOUTS_S:
+        for timeout_s in (_CONNECT_S,) if prefix else _TIMEOUTS_S:  # a relay takes one request per connection
             sent = time.time()
             for envelope in envelopes:
                 request = JoinRequest(os.urandom(16), os.urandom(16).hex(), "doctor", "", _PADDING)
                 datagram = envelope.seal(encode_message(request), None)
-                probe.sendall(datagram if transport == "udp" else len(datagram).to_bytes(2, "big") + datagram)
+                probe.sendall(datagram if transport == "udp" else prefix + len(datagram).to_bytes(2, "big") + datagram)
             with contextlib.suppress(TimeoutError):
                 return _receive(probe, envelopes, transport, sent, time.monotonic() + timeout_s)
     except OSError as error:
@@ -148,7 +160,7 @@ def _read(
         transport=transport,
         sealed=sealed,
         ahead_s=response.clock_ms / 1000 - probed_at if response.clock_ms else None,
-        direct_links=transport == "udp" and parse_release_info(record.tags.get(TAG, "")).direct_links,
+        direct_links=parse_release_info(record.tags.get(TAG, "")).direct_links,
     )
 
 

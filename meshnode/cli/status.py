@@ -28,6 +28,7 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
         rows = ((one["name"], one["state"], one["release"], one["format"], one["app"]) for one in found)
         print_table(("name", "state", "release", "#format", "app"), rows)
         return
+    names = {one["node_id"]: one["name"] for one in all_members}
     columns = ("name", "state", "address", "#round trip", "#busy", "role", "tags", "node id")
     print_table(
         columns,
@@ -35,7 +36,7 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
             (
                 one["name"],
                 one["state"],
-                one["address"],
+                f"via {names.get(one['relay'], 'no relay')}" if one.get("outbound_only") else one["address"],
                 _milliseconds(one.get("round_trip_s")),
                 load(one),
                 one["role"],

@@ -11,7 +11,6 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -186,29 +185,24 @@ def test_host_behind_nat_is_a_full_member(hidden: Lab) -> None:
     assert f"{OUTSIDE}:{MAPPED} is unreachable from here" in by_itself.stdout, by_itself.stdout
 
 
-def test_doctor_diagnoses_a_wrong_advertised_address_locally_and_remotely(hosts: Lab) -> None:
+def test_a_wrong_advertised_address_is_replaced_by_a_relay_and_diagnosed(hosts: Lab) -> None:
     hosts.start("a")
     hosts.wait_started("a")
     hosts.start("b", "a", advertise="10.77.0.77")  # unassigned
     hosts.wait_started("b")
-    with ThreadPoolExecutor(2) as side_by_side:  # both wait for a timeout
-        looking = (
-            side_by_side.submit(problem, hosts, "b"),
-            side_by_side.submit(problem, hosts, "a", f"{ADDRESS['b']}:{PORT}"),
-        )
-        here, there = (one.result() for one in looking)
-    assert f"10.77.0.77:{PORT} is unreachable from here" in here["found"]
+    assert hosts.members("a")["b"]["outbound_only"]
+    here = check(hosts, "b: network", "b")
+    assert "a cannot connect to this node on TCP 10.77.0.77:7701" in here["found"]
     assert "--advertise" in here["advice"]
-    assert f"10.77.0.77:{PORT} is unreachable from here" in there["found"]
-    assert f"--advertise {ADDRESS['b']}" in there["advice"]
+    assert "b is outbound-only" in check(hosts, f"gossip, UDP {PORT}", "a", f"{ADDRESS['b']}:{PORT}")["found"]
 
 
-def problem(lab: Lab, host: str, *addresses: str) -> dict[str, str]:
-    """Return the doctor's failed check of an advertised address."""
+def check(lab: Lab, name: str, host: str, *addresses: str) -> dict[str, str]:
+    """Return the doctor's check with this name, once it has advice."""
 
     def found() -> dict[str, str] | None:
         checks = json.loads(lab.meshnode(host, "doctor", *addresses, "--json").stdout)["checks"]
-        return next((one for one in checks if one["check"].endswith("advertised address") and not one["ok"]), None)
+        return next((one for one in checks if one["check"].endswith(name) and one["ok"] and one["advice"]), None)
 
-    told: dict[str, str] = wait_until(found, "the doctor to find an advertised address wrong")
-    return told
+    result: dict[str, str] = wait_until(found, f"the doctor's hint for {name}")
+    return result

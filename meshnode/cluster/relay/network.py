@@ -94,6 +94,8 @@ class RelayNetwork:
     def describe(self) -> dict[str, Any]:
         """Return this component's health: how the node is reached, and what it relays for others."""
         if not self.monitor.reason:
+            if self.port is None and self._membership.me.role == "node":
+                return {"status": "ok", "cannot_relay": "another process uses the TCP port"}
             return {"status": "ok", "relaying_for": len(self._relay.attached()), "tunnels": self._relay.tunnels}
         if self._uplink.relay:
             return {"status": "ok", "outbound_only": self.monitor.reason, "relay": self._uplink.endpoint}

@@ -56,6 +56,11 @@ def relay_of(member: Member) -> str | None:
     return route.member if route is not None and route.member != NO_RELAY else None
 
 
+def describe_route(member: Member) -> dict[str, bool | str | None]:
+    """Return the JSON fields that say how a member is reached; none if it is dialled directly."""
+    return {"outbound_only": True, "relay": relay_of(member)} if member.outbound_only else {}
+
+
 def handle_for(secret: bytes) -> bytes:
     """Derive a session's handle, which is never DIRECT, from the secret that proves its ownership."""
     return hashlib.blake2b(secret, digest_size=HANDLE_BYTES).digest().replace(DIRECT, b"\xff" * HANDLE_BYTES)

@@ -165,7 +165,7 @@ function drawMembers(raft) {
   const usual = Object.keys(versions).sort((a, b) => versions[b] - versions[a] || natural(b, a))[0];
   const differing = Object.keys(versions).length > 1 ? [`${Object.keys(versions).length} app versions`] : [];
   setText($("members-count"), [...Object.entries(tally).map(([name, n]) => `${n} ${name}`), ...differing].join(", "));
-  const text = (one) => [one.name, one.state, one.address, roleOf(one, raft), one.release, one.app, ...Object.entries(one.tags).map(([k, v]) => `${k}=${v}`), ...one.programs].join(" ").toLowerCase();
+  const text = (one) => [one.name, one.state, routeOf(one), roleOf(one, raft), one.release, one.app, ...Object.entries(one.tags).map(([k, v]) => `${k}=${v}`), ...one.programs].join(" ").toLowerCase();
   const rows = state.members.filter((one) => !wanted || text(one).includes(wanted)).slice(0, 300);
   sync($("member-rows"), rows, (one) => one.node_id,
     () => make("tr", {}, make("td", { class: "name" }), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), make("td"), ...[0, 0, 0].map(() => make("td", { class: "n" })), make("td", { class: "soft optional nowrap" }), make("td", { class: "soft optional nowrap" }), make("td", { class: "optional nowrap" }), make("td", { class: "optional" })),
@@ -181,7 +181,7 @@ function drawMembers(raft) {
       setText(tasks, loadOf(one).slots ? `${loadOf(one).busy}/${loadOf(one).slots}` : "–");
       setText(memory, status ? bytes(status.memory_bytes) : "–");
       setText(cpu, rates ? `${(rates.cpu * 100).toFixed(1)} %` : "–");
-      setText(address, one.address);
+      setText(address, routeOf(one));
       setText(release, one.release);
       setText(app, one.app || "–");
       app.className = `optional nowrap ${one.app && one.app !== usual ? "differs" : "soft"}`;

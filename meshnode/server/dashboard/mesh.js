@@ -183,6 +183,11 @@ function roleOf(member, raft) {
   return member.role === "client" ? "client" : "follower";
 }
 
+function routeOf(member) {
+  if (!member.outbound_only) return member.address;
+  return member.relay ? `via ${isolate(nameOf(member.relay))}` : "no relay";
+}
+
 function drawDetails(raft) {
   const member = state.members.find((one) => one.node_id === picked);
   $("details").hidden = !member;
@@ -191,7 +196,7 @@ function drawDetails(raft) {
   setText($("details-title"), `${isolate(member.name)}, ${roleOf(member, raft)}`);
   const unhealthy = Object.entries(status?.health ?? {}).filter(([, is]) => is !== "ok" && is !== "off").map(([part, is]) => `${part} ${is}`);
   drawStats($("details-figures"), [
-    ["state", member.state], ["health", status ? unhealthy.join(", ") || "ok" : "–"], ["applied", count(status?.applied_index)],
+    ["state", member.state], ["reached", member.outbound_only ? routeOf(member) : "directly"], ["health", status ? unhealthy.join(", ") || "ok" : "–"], ["applied", count(status?.applied_index)],
     ["tasks", loadOf(member).slots ? `${loadOf(member).busy} of ${loadOf(member).slots}` : "–"], ["memory", bytes(status?.memory_bytes)], ["cpu", rates ? `${(rates.cpu * 100).toFixed(1)} %` : "–"],
     ["release", member.release], ["app", member.app || "–"], ...Object.entries(status?.unbuilt ?? {}).map(([program, why]) => [`can't build ${program}`, why]),
   ]);

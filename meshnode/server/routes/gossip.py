@@ -9,6 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.cluster.relay.routes import describe_route
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput
@@ -92,6 +93,7 @@ def describe_member(member: Member, round_trip_s: float | None = None) -> dict[s
         "slots": member.slots,
         "busy": member.busy,
         "round_trip_s": round(round_trip_s, 6) if round_trip_s is not None else None,
+        **describe_route(member),
     }
 
 

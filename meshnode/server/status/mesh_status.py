@@ -7,8 +7,8 @@ The status consists of sections, each encoded once per change. A viewer tracks o
 a slow one skips outdated values and buffers nothing.
 
     hello           this node's identity and the dashboard's permissions
-    members         all members
-    moves           recent membership changes, oldest first
+    members         all members, except departed clients
+    moves           recent state changes of nodes, oldest first
     variables       the mesh's variables
     changes         recent variable changes, oldest first
     sessions        live sessions, newest first
@@ -31,6 +31,7 @@ import structlog
 
 from consensus.machines.rounds import RoundChange
 from consensus.machines.sessions import SessionChange
+from meshnode.cluster.relay.routes import describe_route
 from meshnode.errors import MeshError
 from meshnode.mesh import Member
 from meshnode.models.advertisements import Offer
@@ -181,8 +182,10 @@ class LiveMeshStatus:
 
     def _put_members(self, *, late: bool = False) -> list[Member]:
         members = self._node.members()
-        self._history.observe(members, late=late)
-        self._put("members", [_describe(member) for member in members])
+        # Every script and many commands join as clients, so their comings and goings would bury those of the nodes.
+        self._history.observe([member for member in members if member.role == "node"], late=late)
+        shown = [member for member in members if member.role == "node" or member.state in ("alive", "suspect")]
+        self._put("members", [_describe(member) for member in shown])
         self._put("moves", self._history.describe())
         return members
 
@@ -292,6 +295,7 @@ def _describe(member: Member) -> dict[str, Any]:
         "busy": member.busy,
         "release": member.release,
         "app": member.app,
+        **describe_route(member),
     }
 
 

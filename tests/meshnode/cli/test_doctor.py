@@ -20,6 +20,7 @@ from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
 from tests.meshnode.cli.command import CommandLine
 from tests.ports import free_base
+from tests.relay import TcpRelay
 
 
 @asynccontextmanager
@@ -95,6 +96,26 @@ async def test_tcp_gossip_is_detected(meshnode: CommandLine) -> None:
     async with running(gossip_transport="tcp") as node:
         checks = await healthy(meshnode, node.ready["gossip"])
         assert "--gossip-transport tcp" in checks[f"gossip, TCP {port_of(node.ready['gossip'])}"]["found"]
+
+
+async def test_a_seed_behind_one_forwarded_port_is_a_hint_and_no_problem(meshnode: CommandLine) -> None:
+    async with running() as node, TcpRelay(node.ready["gossip"]) as forwarder:
+        address = forwarder.address.removeprefix("tcp://")
+        outcome = await meshnode.run("doctor", address, "--json")
+    checks = {one["check"]: one for one in outcome.json["checks"] if one["check"].startswith(address)}
+    assert all(one["ok"] for one in checks.values())
+    assert "joins as outbound-only" in checks[f"{address}: relay, TCP {port_of(address)}"]["advice"]
+
+
+async def test_the_route_to_each_peer_is_shown(meshnode: CommandLine) -> None:
+    async with Node(Config(name="hub", port=0, gossip_profile="wan")) as hub:
+        joining = {"port": 0, "seeds": [hub.ready["gossip"]], "gossip_profile": "wan", "http": False, "workers": 0}
+        async with Node(Config(name="near", **joining)), Node(Config(name="box", outbound_only=True, **joining)):
+            with node_registry.registered(hub.ready, hub.token):
+                doctor, members = await meshnode.run("doctor", "--json"), await meshnode.run("members")
+    found = {one["check"]: one["found"] for one in doctor.json["checks"]}
+    assert (found["hub: peers reached directly"], found["hub: peers reached through relay hub"]) == ("near", "box")
+    assert "via hub" in members.out
 
 
 async def test_an_unreachable_advertised_address_is_reported(meshnode: CommandLine) -> None:

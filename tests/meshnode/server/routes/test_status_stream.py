@@ -116,6 +116,20 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
     await shown.leave(viewer)
 
 
+async def test_viewers_see_relays_but_no_departed_clients(node: StandIn) -> None:
+    relay = "a" * 32
+    node.members = lambda: [
+        Member(name="box", node_id="box", state="dead", address=f"01020304.{relay}.invalid:7700", outbound_only=True),
+        *(Member(name=is_, node_id=is_, state=is_, address="h:1", role="client") for is_ in ("alive", "dead", "left")),
+    ]
+    shown = LiveMeshStatus(node)
+    viewer = shown.join()
+    sections = json.loads(viewer.take())
+    await shown.leave(viewer)
+    assert [(one["name"], one.get("relay")) for one in sections["members"]] == [("box", relay), ("alive", None)]
+    assert [one["name"] for one in sections["moves"]] == ["box"]
+
+
 async def test_later_viewers_see_member_history(node: StandIn) -> None:
     states: dict[str, Any] = {"old": "dead", "beta": "alive"}
     node.members = lambda: [Member(name=name, node_id=name, state=is_, address="h:1") for name, is_ in states.items()]
