@@ -56,7 +56,7 @@ SCRIPT = """
 import sys, dspy, meshnode
 from experiment import app, lm
 
-with meshnode.connect(sys.argv[1], app=app) as mesh:
+with meshnode.connect(sys.argv[1], app=app, key_file=sys.argv[2]) as mesh:
     dspy.configure(lm=lm())
     devset = [dspy.Example(question=f"q{n}", answer="yes").with_inputs("question") for n in range(8)]
     metric = lambda example, prediction: dspy.Prediction(score=prediction.answer == "no", feedback="seen")
@@ -76,7 +76,9 @@ class Models(BaseHTTPRequestHandler):
         request = json.loads(raw)
         Models.calls[request["model"]] += 1
         text, reason = ("yes", "stop") if request["model"] == "big" else ("no", "length")
-        message = {"role": "assistant", "content": f"[[ ## answer ## ]]\n{text}" if b"## answer" in raw else text}
+        if b"<answer>" in raw or b"## answer" in raw:  # DSPy's adapters
+            text = f"<answer>{text}</answer>" if b"<answer>" in raw else f"[[ ## answer ## ]]\n{text}"
+        message = {"role": "assistant", "content": text}
         choice = {"index": 0, "finish_reason": reason, "delta" if request.get("stream") else "message": message}
         usage = {"prompt_tokens": 10, "completion_tokens": 10, "total_tokens": 20}
         body = json.dumps({"model": f"{request['model']}-2026", "choices": [choice], "usage": usage})
@@ -108,7 +110,10 @@ def mesh(tmp_path_factory):
         cluster.environment["PYTHONPATH"] = f"{folder / 'app'}:{cluster.environment.get('PYTHONPATH', '')}"
         flags = ("--models", str(folder / "models.toml"), "--lm-cache", "1MiB", "--accept-apps", str(folder / "apps"))
         try:
-            cluster.start("a", app="experiment:app", arguments=flags)
+            key = str(folder / "mesh.key")
+            cluster.meshnode("keygen", "--out", key)
+            cluster.start("a", app="experiment:app", arguments=(*flags, "--mesh-key", key))
+            cluster.meshnode("app", "push", str(folder / "app"))
             cluster.eval = lambda program, *flags: (
                 "eval",
                 program,
@@ -160,7 +165,7 @@ def test_detached_variants_are_rescored_by_a_judge_on_the_mesh(mesh):
 
 
 def test_mesh_evaluate_stores_a_run(mesh):
-    command = [sys.executable, "-c", SCRIPT, mesh.nodes[0].seed]
+    command = [sys.executable, "-c", SCRIPT, mesh.nodes[0].seed, mesh.folder / "mesh.key"]
     done = subprocess.run(command, env=mesh.environment, capture_output=True, text=True, timeout=200)
     assert done.stdout.endswith("100.0\n"), done.stderr
     run = mesh.json("runs", "show", "notebook", "--node", "a")
