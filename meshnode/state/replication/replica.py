@@ -347,12 +347,8 @@ class Replica:
         self._advanced_at = _clock()
         base_ms, began = self._term_began
         advance = encode_advance(base_ms + int((self._advanced_at - began) * 1000))
-        supported_format = self.supported_format()
-        return (
-            (advance, formats.encode_raise_format(supported_format))
-            if supported_format > self.machine.format
-            else (advance,)
-        )
+        newest = self.supported_format()
+        return (advance, formats.encode_raise_format(newest)) if newest > self.machine.format else (advance,)
 
     def _perform(self, effect: Effect | SendResponse) -> None:
         match effect:
