@@ -10,13 +10,19 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from channels.spec import INFERENCE
 from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
 from meshnode.models.advertisements import NodeOffers, Offer
+from meshnode.models.middleware.fair_queue import flow_of
+from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
 from meshnode.models.stored_responses import HoldsResponse
 
 MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
+#: Further requests to an endpoint queue on this node. If they filled the channel's window, they would poll for it and
+#: shut out evaluation tasks.
+MAX_FORWARDED = INFERENCE.in_flight * 7 // 8
 PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles longer outages
 QUEUE_TIMEOUT_S = 600.0  # allowed for queueing on the peer, on top of the endpoint's own timeout
 LOOKUP_TIMEOUT_S = 2.0
@@ -65,7 +71,7 @@ class RemoteEndpoint:
         self._names = names
         self.advertised = advertised
         self._mesh = mesh
-        self._in_flight = 0  # requests from this node
+        self._window = Throttle(MAX_FORWARDED)
         # Other nodes' requests, according to the last response and to an advertisement received since.
         self._reported_others = 0
         self._reported_at = -math.inf
@@ -77,6 +83,11 @@ class RemoteEndpoint:
         """Whether the endpoint appears healthy and has a free slot."""
         offer = self.offer()
         return offer.state == "ok" and offer.in_flight < offer.places
+
+    @property
+    def _in_flight(self) -> int:
+        """The requests from this node."""
+        return self._window.running + self._window.waiting
 
     def offer(self) -> Offer:
         """Return the advertisement, corrected by local observations."""
@@ -97,19 +108,21 @@ class RemoteEndpoint:
         """Send a request to the peer."""
         if call.form in NATIVE_ONLY and not self.advertised.upstream:
             raise RemoteError(f"this node's release lacks /v1/{PATHS[call.form]}; upgrade it", code="bad_answer")
-        self._in_flight += 1
+        flow = flow_of(call)
+        if not self._window.try_enter(flow):
+            await self._window.wait(flow)
         name = self._names().get(self.node_id, "")  # look it up now: the member may be gone by the end
         try:
             answer = await (self._streamed(call, name) if call.stream else self._whole(call))
         except BaseException as error:
-            self._in_flight -= 1
+            self._window.leave(flow)
             if isinstance(error, Unreachable | Closed):
                 self._unreachable_until = asyncio.get_running_loop().time() + PAUSE_S
             if isinstance(error, MeshError):
                 use_node_name(error, self.node_id, name)
             raise
         self._unreachable_until = 0.0
-        answer.when_read(self._on_done)
+        answer.when_read(lambda _, __: self._window.leave(flow))
         return answer
 
     async def holds(self, reference: str) -> bool:
@@ -122,9 +135,6 @@ class RemoteEndpoint:
 
     def _timeout_s(self, call: Call) -> float:
         return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S
-
-    def _on_done(self, _: BaseException | None, __: Usage | None) -> None:
-        self._in_flight -= 1
 
     async def _whole(self, call: Call) -> Answer:
         part = await self._mesh.request(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import AsyncMock
@@ -9,9 +10,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
+from meshnode.models import remote_endpoints
 from meshnode.models.advertisements import Offer
-from meshnode.models.remote_endpoints import RemoteEndpoints, ResponsePart
-from meshnode.models.request_types import Call
+from meshnode.models.remote_endpoints import ModelRequest, RemoteEndpoints, ResponsePart
+from meshnode.models.request_types import Call, Origin
 
 NODE = "fca69f5e8ae8a861d431d673ffe371d1"
 
@@ -64,3 +66,25 @@ async def test_advertisement_determines_the_timeout_and_supported_routes() -> No
     assert mesh.request.call_args.kwargs["timeout_s"] > 3600
     with pytest.raises(MeshError, match="lacks /v1/rerank"):
         await peers.of("old")[NODE].answer(Call("old", "rerank", b"{}"))
+
+
+async def test_requests_beyond_the_window_queue_fairly_on_this_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remote_endpoints, "MAX_FORWARDED", 2)
+    sent, permits = [], asyncio.Semaphore(0)
+
+    async def request(_: str, message: ModelRequest, **__: Any) -> ResponsePart:
+        sent.append(message.call.origin.user)
+        await permits.acquire()
+        return ResponsePart(b"{}", 200)
+
+    peers = RemoteEndpoints(AsyncMock(request=request), dict)
+    peers.merge(NODE, [Offer("m", 1)])
+    endpoint = peers.of("m")[NODE]
+    calls = [Call("m", "chat", b"{}", origin=Origin(user=user)) for user in "aaaaab"]
+    responses = asyncio.gather(*map(endpoint.answer, calls))
+    await asyncio.sleep(0)
+    assert (len(sent), endpoint.offer().in_flight) == (2, 6)
+    for _ in calls:
+        permits.release()
+    await responses
+    assert (sent[2], endpoint.offer().in_flight) == ("b", 0)
