@@ -1,0 +1,74 @@
+"""Executes the shell blocks of docs/tutorial.md as written, apart from their ports."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+
+from tests.commands import ROOT
+from tests.ports import free_base
+from tests.waiting import wait_until
+
+
+def test_tutorial(tmp_path):
+    base = free_base()
+    ports = {"7700": base, "7705": base + 5, "8001": free_base()}
+
+    def with_free_ports(text):
+        return re.sub("|".join(ports), lambda found: str(ports[found[0]]), text)
+
+    folder = Path(shutil.copytree(ROOT / "examples/tickets", tmp_path / "tickets"))
+    (folder / "models.toml").write_text(with_free_ports((folder / "models.toml").read_text()))
+    page = with_free_ports((ROOT / "docs/tutorial.md").read_text())
+    servers, compare, optimise, check, promote, call, roll_back = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    environment = {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "HOME": str(tmp_path),
+        "MESHNODE_RUNTIME_DIR": str(tmp_path / "run"),
+        "PYTHONPATH": str(ROOT),
+        "LANG": "C.UTF-8",
+    }
+
+    def shell(script):
+        done = subprocess.run(["bash", "-ec", script], cwd=folder, env=environment, text=True, capture_output=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done
+
+    def responds(url):
+        try:
+            return httpx.get(url, trust_env=False).is_success
+        except httpx.TransportError:
+            return False
+
+    with ExitStack() as stack:
+        urls = f"http://127.0.0.1:{ports['8001']}/v1/models", f"http://127.0.0.1:{base + 5}/readyz"
+        for line, url in zip(servers.splitlines(), urls, strict=True):
+            server = stack.enter_context(subprocess.Popen(["bash", "-c", f"exec {line}"], cwd=folder, env=environment))
+            stack.callback(server.terminate)
+            wait_until(lambda url=url: responds(url), url)
+
+        table = shell(compare).stdout
+        assert re.search(r"small.* 16\.67", table), table
+        assert re.search(r"big.* 16\.67", table), table
+
+        assert "the budget was used up" in shell(optimise).stderr
+        spent = json.loads(shell("meshnode spend --by run --json").stdout)
+        assert 0.015 < max(run["usd"] for run in spent) <= 0.02
+
+        assert re.search(r"which is +better", shell(check).stdout)
+        assert "version 1: best.json" in shell(promote).stdout
+        served = json.loads(shell(call).stdout)
+        assert (served["prediction"], served["version"]) == ({"answer": "shipping"}, 1)
+        shell("meshnode eval triage held_out.csv --metric exact --fail-under 75")
+
+        rolled_back, response, *history = shell(roll_back).stdout.splitlines()
+        assert "version 0" in rolled_back
+        assert json.loads(response)["version"] == 0
+        assert json.loads(response)["prediction"] != served["prediction"]
+        assert re.findall(r"promote|rollback", "\n".join(history)) == ["rollback", "promote"]
