@@ -117,7 +117,10 @@ class NodeCapacity:
         self.observe(seconds)
 
     def refused(self, now: int, ticks: int) -> None:
-        """Halve the window and pause for `ticks` after an overload response."""
+        """Halve the window and `extra`, and pause for `ticks` after an overload response."""
+        # A slow first connection inflates `extra`. Left above the node's queue length, it would overload it repeatedly.
+        self.extra = max(_fewest_extra(self.slots), self.extra // 2)
+        self.full = self.slots + self.extra
         self.window = max(1, min(self.window, self.held) // 2)
         self.blocked_until = max(self.blocked_until, now + max(1, ticks))
 
