@@ -89,7 +89,7 @@ class Arm:
             clients = [await stack.enter_async_context(connect(address, Results())) for address in addresses]
             await prefix_cache.send_all(requests, lambda number, one: clients[number].send(messages_request(one), 1, 0))
 
-    async def optimize(self, client: Node, rng: Random, candidates: int, parallel: int) -> list[Messages]:
+    async def optimize(self, client: Node, rng: Random, candidates: int) -> list[Messages]:
         """Run an optimisation, and return the requests of its candidates. The base trial is not measured."""
         preamble = text(rng, 200)
         instructions = [preamble + text(rng, 2800) for _ in range(100 * candidates)]  # so that few are drawn twice
@@ -101,7 +101,7 @@ class Arm:
             instructions=instructions,
             max_demos=0,
             budget=1 + candidates,
-            parallel=parallel,
+            distributed=True,
             seed=rng.randrange(1000),
             keep=False,
             on_progress=lambda progress: self.reset() if progress.done == 1 else None,
@@ -128,7 +128,7 @@ async def start(stack: ExitStack, where: Path) -> tuple[dict[str, Arm], str]:
     return arms, seeds[0]
 
 
-async def measure(arms: dict[str, Arm], client: Node, name: str, seeds: range, parallel: int | None) -> None:
+async def measure(arms: dict[str, Arm], client: Node, name: str, seeds: range) -> None:
     workload = WORKLOADS[name]
     times: dict[str, list[float]] = {system: [] for system in arms}
     hits: dict[str, list[float]] = {system: [] for system in arms}
@@ -137,8 +137,7 @@ async def measure(arms: dict[str, Arm], client: Node, name: str, seeds: range, p
         if workload.requests is not None:
             requests = workload.requests(rng, workload.candidates)
         else:
-            lanes = parallel or workload.candidates // 2  # 160 examples at a time keep all 64 workers busy
-            requests = await senders.pop(OURS).optimize(client, rng, workload.candidates, lanes)
+            requests = await senders.pop(OURS).optimize(client, rng, workload.candidates)
             rng.shuffle(requests)
         await asyncio.gather(*(arm.send(requests, workload) for arm in senders.values()))
         for system, arm in arms.items():
@@ -151,25 +150,24 @@ async def measure(arms: dict[str, Arm], client: Node, name: str, seeds: range, p
         print(f"  {system:<12}{mean(found):6.1f} s {spread:<15}{mean(hits[system]):4.0%} hits{ratio}", flush=True)
 
 
-async def compare(names: list[str], seeds: range, parallel: int | None) -> None:
+async def compare(names: list[str], seeds: range) -> None:
     print(", ".join(map(" ".join, installed_routers().items())) or "no routers are installed; use `make bench`")
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         arms, seed = await start(stack, Path(folder))
         async with Node(Config(port=0, http=False, role="client", seeds=[seed])) as client:
             for name in names:
-                await measure(arms, client, name, seeds, parallel)
+                await measure(arms, client, name, seeds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.models.routing", description="Cache-aware routing.")
     parser.add_argument("--seeds", type=int, default=3, help="runs of each workload")
     parser.add_argument("--only", default=",".join(WORKLOADS), help="workloads to run [%(default)s]")
-    parser.add_argument("--parallel", type=int, help="candidates that `optimize` evaluates at once [half of them]")
     options = parser.parse_args()
     if unknown := set(options.only.split(",")) - WORKLOADS.keys():
         parser.error(f"there is no workload {min(unknown)}")
     isolate()
-    run(compare(options.only.split(","), range(options.seeds), options.parallel))
+    run(compare(options.only.split(","), range(options.seeds)))
 
 
 if __name__ == "__main__":

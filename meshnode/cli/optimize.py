@@ -77,8 +77,7 @@ Examples = Iterable[Mapping[str, Any]]
     "--parallel",
     metavar="N",
     type=click.IntRange(1),
-    default=4,
-    help="How many candidates to evaluate concurrently [4].",
+    help="How many candidates to evaluate concurrently [4, or enough to keep all workers busy].",
 )
 @click.option("--rate", metavar="R", type=float, help="The maximum program runs per second, across all candidates.")
 @click.option(

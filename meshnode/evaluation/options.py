@@ -124,7 +124,7 @@ OPTIMIZE: Mapping[str, _Rule] = {
     "instructions": _Rule(_are_texts, "a list of strings"),
     "max_demos": _INTEGER,
     "on_run": _FUNCTION,
-    "parallel": _INTEGER,
+    "parallel": _INTEGER.or_none(),
     "rate": _NUMBER.or_none(),
     "threshold": _NUMBER,
 }

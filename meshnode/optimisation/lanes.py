@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
@@ -11,8 +12,15 @@ import msgspec
 
 from meshnode.optimisation.search_space import Candidate
 
+MIN_LANES, MAX_LANES = 4, 32
+EXAMPLES_PER_SLOT = 2.5  # a candidate holds its lane until its slowest example ends, so others must be waiting
 #: Parts of a state in the order in which they appear in a prompt.
 _PROMPT_ORDER = ("instructions", "demos")
+
+
+def lanes_for(slots: int, examples: int) -> int:
+    """Return how many candidates of `examples` each keep the mesh's worker slots busy."""
+    return min(MAX_LANES, max(MIN_LANES, math.ceil(EXAMPLES_PER_SLOT * slots / examples)))
 
 
 def in_prompt_order(numbered: Iterable[tuple[int, Candidate]]) -> list[tuple[int, Candidate]]:

@@ -26,6 +26,7 @@ from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
+from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.evaluation.state_loading import state_as_object
@@ -36,7 +37,7 @@ from meshnode.optimisation.autosave import open_history
 from meshnode.optimisation.base_state import default_base
 from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
-from meshnode.optimisation.lanes import Lanes, in_prompt_order
+from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
 from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.optimisation.search_space import Candidate, Domain, Space, State, Trial, best_of, digest
@@ -54,7 +55,7 @@ class Plan:
 
     budget: the number of candidates to try, including the base.
     budget_usd: the limit on all its requests to mesh models. Once reached, the best state so far is the result.
-    parallel: the number evaluated concurrently.
+    parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all workers.
     rate: total program runs per second, including retries; None for no limit.
     threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
     seed: seeds all random choices.
@@ -65,7 +66,7 @@ class Plan:
     metric: str | Metric = "exact"
     budget: int = 20
     budget_usd: float | None = None
-    parallel: int = 4
+    parallel: int | None = None
     rate: float | None = None
     threshold: float = 1.0
     seed: int = 0
@@ -114,7 +115,7 @@ async def optimize(
         known = sorted({*Plan.__dataclass_fields__, *(optimize.__kwdefaults__ or {})})
         raise InvalidInput(f"optimize has no option {min(unknown)!r}; it has {', '.join(known)}")
     plan = Plan(**{**settings, "tags": settings.get("tags") or {}})
-    if plan.budget < 1 or plan.parallel < 1 or plan.checkpoint_every < 1:
+    if plan.budget < 1 or (plan.parallel is not None and plan.parallel < 1) or plan.checkpoint_every < 1:
         raise InvalidInput("budget, parallel and checkpoint_every must be 1 or more")
     instructions = (instructions,) if isinstance(instructions, str) else tuple(instructions or ())
     if plan.budget_usd is not None:
@@ -169,7 +170,6 @@ class Optimizer:
         self._history = history
         self._on_progress = on_progress
         self._pace = RunRateLimiter(plan.rate) if plan.rate is not None else None
-        self._lanes = Lanes(plan.parallel)
         self._scores: dict[str, Trial] = {}  # by the state's digest
         self._evaluated = 0
         self._run_id = uuid4().hex if history is None else history.run_id  # one account for all trials
@@ -230,17 +230,21 @@ class Optimizer:
         )
 
     async def _try_all(self, candidates: Sequence[Candidate]) -> list[Trial]:
-        numbered = in_prompt_order(enumerate(candidates, len(self.done)))
+        plan, numbered = self._plan, list(enumerate(candidates, len(self.done)))
+        if plan.budget_usd is None:  # otherwise the candidates tried before it runs out would all be alike
+            numbered = in_prompt_order(numbered)
+        slots = sum(member.slots for member in self._mesh.members() if can_run(member, self._program, plan.tags))
+        lanes = Lanes(plan.parallel or lanes_for(slots, len(self._examples)))
         async with _group() as group:
-            tasks = {number: group.create_task(self._try(number, candidate)) for number, candidate in numbered}
+            tasks = {number: group.create_task(self._try(number, candidate, lanes)) for number, candidate in numbered}
         return [trial for number in sorted(tasks) if (trial := tasks[number].result()) is not None]
 
-    async def _try(self, number: int, candidate: Candidate) -> Trial | None:
+    async def _try(self, number: int, candidate: Candidate, lanes: Lanes) -> Trial | None:
         """Return the finished trial, or None if a budget was used up first."""
         key = digest(candidate.state)
         trial = self._known(number, key)
         if trial is None:
-            async with self._lanes.take(key) as lane:
+            async with lanes.take(key) as lane:
                 same = None if candidate.collect else self._scores.get(key)
                 trial = (
                     await self._evaluate(number, candidate, lane) if same is None else _repeat(number, candidate, same)

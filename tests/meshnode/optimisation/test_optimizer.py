@@ -199,20 +199,31 @@ async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp
     store.close()
 
 
+class Recording(Program):
+    def __init__(self) -> None:
+        super().__init__()
+        self.tasks: list[RunTask] = []
+
+    async def answer(self, task: RunTask) -> TaskReply:
+        self.tasks.append(task)
+        return await super().answer(task)
+
+
 async def test_candidates_run_in_lanes_and_grouped_by_instruction() -> None:
-    tasks: list[RunTask] = []
-
-    class Recording(Program):
-        async def answer(self, task: RunTask) -> TaskReply:
-            tasks.append(task)
-            return await super().answer(task)
-
-    await improve(Recording(), instructions=["One.", "Two."], parallel=3)
+    await improve(program := Recording(), instructions=["One.", "Two."], parallel=3)
+    tasks = program.tasks
     lanes = {task.state: task.lane for task in tasks if task.state}  # in the order in which candidates began
     assert all(task.lane == lanes[task.state] for task in tasks if task.state)
     assert sorted(list(lanes.values())[:3]) == sorted(set(lanes.values())) == [0, 1, 2]
     tasks.clear()
-    await improve(Recording(), instructions=["One.", "Two."], parallel=1)
+    await improve(program, instructions=["One.", "Two."], parallel=1)
     instructions = [b"Two." in task.state for task in tasks if task.state]
     assert instructions == sorted(instructions)
     assert len(set(instructions)) == 2
+
+
+@pytest.mark.parametrize(("slots", "lanes"), [(8, 4), (60, 10)])
+async def test_more_candidates_run_at_once_if_examples_cannot_fill_the_workers(slots: int, lanes: int) -> None:
+    program = Recording()
+    await optimize(as_mesh(mesh_with(program, slots=slots)), "qa", examples(), budget=12, distributed=True)
+    assert {task.lane for task in program.tasks} == set(range(lanes))
