@@ -95,6 +95,7 @@ async def test_unknown_state_fails_closed_until_a_leader_is_back(nodes: Nodes, f
             lambda: node.variables.history("n"),
             lambda: guest.variables.get("n", 0),
             lambda: node.models.chat("free", "hi"),
+            node.detached.list,
         ):
             with pytest.raises(meshnode.NoLeader, match="shared state is unknown"):
                 await read()
