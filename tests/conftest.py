@@ -121,6 +121,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _without_exported_ca_file() -> None:
+    """Parsing `--tls-ca` exports this variable, and nodes of earlier releases refuse to start with it."""
+    os.environ.pop("MESHNODE_TLS_CA_FILE", None)
+
+
+@pytest.fixture(autouse=True)
 def no_internal_errors(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Fail if a node process, or an in-process node of an end-to-end test, logged an internal error."""
     yield
