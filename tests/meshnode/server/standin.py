@@ -114,6 +114,7 @@ class StandIn:
         self.variables = Variables(self.mesh.state, {}, "node-a")
         self.events = Echoes()
         self.programs = Programs(self.mesh, lambda: None, lambda _: 1.0)
+        self.programs.names = lambda: ["qa"]
         self.ready: dict[str, Any] = {
             "name": "node-a",
             "node_id": "aa",
