@@ -83,12 +83,13 @@ def profile_of(call: Call) -> RequestProfile:
     """Return a request's profile. An invalid body is left for the server to reject."""
     body = call.body
     profile = RequestProfile(len(body))
+    has_types = b'"type"' in body  # media and cache_control have one; this spares plain text two slower scans
     try:
         fields, parts = (
             _decode(call.options),
             [call.fields.get(name, _NULL) for name in ("system", "messages", "input")],
         )
-        if _HAS_PARTS.search(body):
+        if has_types and _HAS_PARTS.search(body):
             _count_parts(profile, [msgspec.json.decode(part) for part in parts[1:]])
     except (InvalidInput, *UNDECODABLE):
         return RequestProfile(len(body), has_hidden_input=True)
@@ -111,7 +112,7 @@ def profile_of(call: Call) -> RequestProfile:
         or (fields.context_management and "compact" in str(fields.context_management))
         or (fields.tools and any(tool.type and not tool.type.startswith(_CLIENT_TOOLS) for tool in fields.tools))
     )
-    if b'"cache_control"' in body:
+    if has_types and b'"cache_control"' in body:
         starts = (memoryview(part)[:_PREFIX_BYTES] for part in parts)
         profile.cache_prefix = hash(b"".join(starts)[:_PREFIX_BYTES])
         profile.caches_for_an_hour = b'"1h"' in body
