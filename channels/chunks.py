@@ -276,7 +276,7 @@ class Chunks:
         self.pump(peer)
 
     def on_whole(self, peer: Peer, whole: ChunkedMessage) -> list[Bytes] | None:
-        """The pieces of the message's body, or None if one is missing."""
+        """Return the reassembled chunks of a message's body, or None if one is missing."""
         lane = self._lane(peer)
         pieces = lane.incoming.get(whole.transfer)
         self._forget(lane, whole.transfer)

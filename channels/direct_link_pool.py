@@ -57,7 +57,7 @@ class DirectLinkPool:
         return len(self._open) < max(MAX_LINKS, len(self._peers) // PEERS_PER_LINK)
 
     def open(self, peer_id: str, connection: socket.socket, cipher: Cipher | None, *, initiator: bool) -> None:
-        """Use this connection to a peer from now on, or close it if there is no use for it."""
+        """Adopt a connection as the direct link to a peer, or close it if it is not needed."""
         peer = self._peers.get(peer_id)
         if peer is None or peer.path is None or not self.has_room(peer_id):
             connection.close()

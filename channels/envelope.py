@@ -123,7 +123,7 @@ class ChunkAck(msgspec.Struct, array_like=True, tag=12, gc=False):
 
 
 class Window(msgspec.Struct, array_like=True, tag=13, gc=False):
-    """From now on the receiver may have `in_flight` requests outstanding at the sender."""
+    """Limits the receiver to `in_flight` outstanding requests to the sender."""
 
     in_flight: int
 

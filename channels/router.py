@@ -482,7 +482,7 @@ class Router:
         return to
 
     def _times(self, now: float, timeout_s: float) -> tuple[float, float]:
-        """(timestamp, deadline) on our wall clock."""
+        """Return a message's (timestamp, deadline) on this node's wall clock."""
         return now + self._wall, now + timeout_s + self._wall
 
 

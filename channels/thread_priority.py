@@ -32,7 +32,7 @@ def threads() -> frozenset[int]:
 
 
 def is_io_thread(thread: int) -> bool:
-    """Whether a thread is one of ZeroMQ's I/O threads. It names itself, so this is true a moment after its start."""
+    """Whether a thread is a ZeroMQ I/O thread. It is recognized by a name that it sets shortly after starting."""
     try:
         with open(f"/proc/self/task/{thread}/comm") as comm:
             return comm.read().startswith("ZMQbg/IO")

@@ -96,7 +96,7 @@ class Topics:
         return stop
 
     def wanted(self) -> dict[str, int]:
-        """Our prefixes, each with the number of old messages to replay."""
+        """Return our subscribed prefixes, each with the number of old messages to replay."""
         return dict(self._replays)
 
     def on_subscribe(self, peer: Peer, prefixes: dict[str, int]) -> None:

@@ -31,7 +31,7 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Account(msgspec.Struct, array_like=True):
-    """A run's usage per model and its steps in order. `left_out` counts the steps over the limit."""
+    """A run's usage per model and its steps in order. `left_out` counts the steps dropped beyond `MAX_STEPS`."""
 
     uses: list[Use] = []
     steps: list[Step] = []
@@ -56,7 +56,7 @@ class AccountRecorder:
             self._left_out += 1
 
     def told(self) -> Account | None:
-        """Return the account, or None if it is empty."""
+        """Return the recorded usage and steps, or None if nothing was recorded."""
         uses = self._models.take()
         return Account(uses, self._steps, self._left_out) if uses or self._steps else None
 

@@ -102,7 +102,7 @@ class ApiKeys:
         return msgspec.msgpack.encode(list(self))
 
     def restore(self, data: bytes) -> None:
-        """Reverse of `dump`; raises msgspec.DecodeError."""
+        """Replace all keys with the result of `dump`. Raises msgspec.DecodeError."""
         self._by_user = {key.user.lower(): key for key in msgspec.msgpack.decode(data, type=list[ApiKey])}
         self._by_digest = {key.digest: key for key in self}
 

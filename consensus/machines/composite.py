@@ -85,7 +85,7 @@ class Advance(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Advanced(msgspec.Struct, frozen=True):
-    """The result of an Advance or Rise: the current log time."""
+    """The result of an Advance or RaiseFormat: the current log time."""
 
     log_ms: int
 
@@ -148,7 +148,7 @@ encode_command: Callable[[Command], bytes] = _encoder.encode
 
 
 def decode_command(data: bytes) -> Command:
-    """Reverse of encode_command; raises msgspec.DecodeError."""
+    """Decode the result of `encode_command`. Raises msgspec.DecodeError."""
     command: Command = _command_decoder.decode(data)
     return command
 
@@ -164,7 +164,7 @@ def encode_all(commands: Sequence[variables.Set]) -> bytes:
 
 
 def decode_sets(data: bytes) -> variables.Sets:
-    """Reverse of encode_all; raises msgspec.DecodeError."""
+    """Decode the result of `encode_all`. Raises msgspec.DecodeError."""
     return _sets_decoder.decode(data)
 
 

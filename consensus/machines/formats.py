@@ -56,12 +56,12 @@ PREFIX = _encode(RaiseFormat(0))[:2]  # an array of two, tagged 5
 
 
 def encode_raise_format(to: int) -> bytes:
-    """Encode a Rise as entry data."""
+    """Encode a RaiseFormat command as entry data."""
     return _encode(RaiseFormat(to))
 
 
 def decode_raise_format(data: bytes) -> RaiseFormat:
-    """Reverse of encode_raise_format; raises msgspec.DecodeError."""
+    """Decode the result of `encode_raise_format`. Raises msgspec.DecodeError."""
     return _decode(data)
 
 

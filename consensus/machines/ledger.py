@@ -103,7 +103,7 @@ class Want(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Take(msgspec.Struct, array_like=True, frozen=True, tag="ledger.take"):
-    """All lease requests of one node.
+    """The command with all of one node's lease requests.
 
     life: the start time of its process.
     serial: increases with each Take.
@@ -127,7 +127,7 @@ class Limited(msgspec.Struct, array_like=True, frozen=True, tag="limited"):
 
 
 class Given(msgspec.Struct, array_like=True, frozen=True):
-    """The response to a Want.
+    """The ledger's response to one lease request (`Want`).
 
     amount: newly granted (requests, tokens) or held in total (parallel, money).
     wait_ms: the retry delay, if less than `need` was granted.
@@ -280,7 +280,7 @@ class Ledger:
         return _encode(self._state) if self._state.accounts or self._state.nodes else b""
 
     def restore(self, data: bytes) -> None:
-        """Reverse of dump. Raises msgspec.DecodeError."""
+        """Replace the ledger with the result of `dump`. Raises msgspec.DecodeError."""
         self._state = _decode(data) if data else State()
         self._rules = {name: account.rules for name, account in self._state.accounts.items()}
 

@@ -136,7 +136,7 @@ class Promotions:
         return msgspec.msgpack.encode(self._records)
 
     def restore(self, data: bytes) -> None:
-        """Reverse of `dump`; raises msgspec.DecodeError."""
+        """Replace all records with the result of `dump`. Raises msgspec.DecodeError."""
         self._records = msgspec.msgpack.decode(data, type=dict[str, ProgramRecord])
 
     def _why_not_promoted(self, command: Promote) -> str | None:

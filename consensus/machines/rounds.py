@@ -63,14 +63,14 @@ class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
 
 
 class Commit(msgspec.Struct, array_like=True, frozen=True, tag="round.commit"):
-    """One validator's commitment to its scores."""
+    """The command by which a validator commits to its scores."""
 
     round: str
     commitment: Commitment
 
 
 class Show(msgspec.Struct, array_like=True, frozen=True, tag="round.show"):
-    """One validator's scores."""
+    """The command by which a validator reveals its scores."""
 
     round: str
     reveal: Reveal

@@ -59,7 +59,8 @@ class Copy(msgspec.Struct, array_like=True, frozen=True):
 class RunRecord(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     """A run's replicated state, which is also the result of each command.
 
-    sequence: that of the epoch's latest SetCopies. budget: in dollars. reason, done, score: from the latest ReportRun.
+    sequence: the number of the epoch's latest SetCopies. budget: in dollars. reason, done, score: from the latest
+    ReportRun.
     """
 
     run_id: str
@@ -165,7 +166,7 @@ class RunRecords:
         return msgspec.msgpack.encode(list(self))
 
     def restore(self, data: bytes) -> None:
-        """Reverse of `dump`; raises msgspec.DecodeError."""
+        """Replace all records with the result of `dump`. Raises msgspec.DecodeError."""
         self._by_id = {one.run_id: one for one in msgspec.msgpack.decode(data, type=list[RunRecord])}
 
     def _next(self, command: Command) -> RunRecord | str:

@@ -246,7 +246,7 @@ class ClientSessions:
         return _encoder.encode(list(self._tables.items()))
 
     def restore(self, data: bytes) -> None:
-        """Reverse of dump."""
+        """Replace the table with the result of `dump`."""
         self._tables = dict(_dump_decoder.decode(data))
 
     def _apply_run(self, index: int, command: Run) -> bytes | Outcome:

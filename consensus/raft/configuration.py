@@ -42,12 +42,12 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def members(self) -> frozenset[str]:
-        """All nodes that get entries."""
+        """All nodes that receive log entries: voters and learners."""
         return frozenset(self.voters + self.outgoing + self.learners)
 
     @property
     def deciders(self) -> frozenset[str]:
-        """All nodes whose vote counts in at least one half."""
+        """All voters in the current or the outgoing set."""
         return frozenset(self.voters + self.outgoing)
 
     @property
@@ -56,7 +56,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
         return dict(voters_in(self.outgoing, self.outgoing_lives)) | dict(voters_in(self.voters, self.lives))
 
     def counts(self, voter: Voter) -> bool:
-        """Whether the voter is in the current or outgoing set."""
+        """Whether the voter's vote counts: it is in the current or the outgoing set."""
         return voter in voters_in(self.voters, self.lives) or voter in voters_in(self.outgoing, self.outgoing_lives)
 
     def agreed(self, yes: Container[Voter]) -> bool:

@@ -19,7 +19,7 @@ from consensus.raft.state import State
 
 
 def review(state: State) -> None:
-    """After a commit, reselect the prompt voters if one of them or the leader lagged."""
+    """After a commit, reselect the voters that get entries immediately, if one of them or the leader lagged."""
     leadership, index = state.leadership, state.commit_index
     assert leadership is not None, "only a leader defers followers"
     if state.durability.durable_index < index:
@@ -34,7 +34,7 @@ def review(state: State) -> None:
 
 
 def relax(state: State) -> None:
-    """Drop the extra prompt voter, to test whether the leader's disk has recovered."""
+    """Stop sending immediately to the extra voter, to test whether the leader's disk has recovered."""
     if len(require_leadership(state).prompt) > len(state.configuration.voters) // 2:
         _choose(state, 0)
 
@@ -55,7 +55,10 @@ def spread(state: State) -> None:
 
 
 def _choose(state: State, more: int) -> None:
-    """Make the voters with the longest logs prompt: enough for a majority with the leader, plus `more`."""
+    """Select the voters that get entries immediately: those with the longest logs.
+
+    There are enough of them for a majority with the leader, plus `more`.
+    """
     leadership, configuration = require_leadership(state), state.configuration
     is_changing = state.id not in configuration.voters or configuration.outgoing or leadership.handover is not None
     if is_changing or not state.settings.reserve_ticks:

@@ -36,7 +36,7 @@ def _persist_hard_state(state: State) -> None:
 
 
 def persist_entries(state: State, first_index: int, entries: list[Entry]) -> None:
-    """Write entries that are in the log already."""
+    """Persist entries that are already in the in-memory log."""
     number = _begin_write(state, first_index + len(entries) - 1)
     state.out.append(Persist(number, first_index=first_index, entries=entries))
 

@@ -90,7 +90,7 @@ class Log:
         return self.base_index + bisect_left(self._ends, end - limit_bytes) + 1
 
     def fitting(self, first: int, limit_bytes: int, limit_entries: int) -> int:
-        """The last index of a batch that starts at `first`: at least one entry, and no more than the limits."""
+        """Return the last index of a batch that starts at `first` and fits the limits. It has at least one entry."""
         start = first - self.base_index - 1
         end = bisect_right(self._ends, self._ends[start] + limit_bytes) - 1
         return self.base_index + min(max(end, start + 1), start + limit_entries, len(self._entries))

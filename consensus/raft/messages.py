@@ -62,7 +62,7 @@ class PreVoteReply(msgspec.Struct, array_like=True, frozen=True, tag=1, repr_omi
 
 
 class Vote(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """RequestVote (§5.2). `transfer`: the old leader asked for this election, so its followers need not wait it out."""
+    """RequestVote (§5.2). `transfer`: the old leader requested this election, so voters ignore its lease."""
 
     term: Natural
     last_index: Natural

@@ -11,7 +11,7 @@ from consensus.raft.state import State
 
 
 class FollowerStatistics(msgspec.Struct, frozen=True):
-    """A follower as its leader sees it: it has caught up when `match_index` is near the leader's `commit_index`."""
+    """The leader's view of a follower, which has caught up when `match_index` is near `commit_index`."""
 
     match_index: int
     mode: Mode

@@ -109,7 +109,7 @@ def select(
 
 
 def result_digest(chosen: Sequence[Chosen]) -> bytes:
-    """SHA-256 over the chosen demos, their order and their scores: 32 bytes, equal where the result is equal."""
+    """Return the SHA-256 of the chosen demos, their order and their scores. Equal results have equal digests."""
     content = [[one.digest, one.quality] for one in chosen]
     return hashlib.sha256(b"meshnode.demos.1\0" + msgspec.msgpack.encode(content)).digest()
 

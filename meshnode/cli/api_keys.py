@@ -89,7 +89,7 @@ def shared(action: str, node: str | None, as_json: bool) -> None:
 
 
 def _chosen(node: str | None) -> str | None:
-    """Return `--node`, which may also precede the subcommand: `meshnode models --node NAME key list`."""
+    """Return the value of `--node`, which may also precede the subcommand: `meshnode models --node NAME key list`."""
     context = click.get_current_context().parent
     while node is None and context is not None:
         node, context = context.params.get("node"), context.parent

@@ -51,7 +51,7 @@ metrics_option = click.option(
 
 @dataclass(frozen=True)
 class _Head:
-    """The first examples of data that can be read again."""
+    """The first examples of a data source that can be read more than once."""
 
     examples: Iterable[dict[str, Any]]
     limit: int | None
@@ -73,7 +73,10 @@ class CheckedDataset:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Print the metric warning: before the work in a terminal, so the user can cancel, and otherwise after it."""
+        """Print the metric warning around a block.
+
+        In a terminal it comes first, so that the user can cancel. Otherwise it comes after the block.
+        """
         warning = f"warning: {self.warning}" if self.warning else ""
         is_terminal = sys.stderr.isatty()
         if warning and is_terminal:

@@ -26,7 +26,10 @@ def detach_options(command: F) -> F:
 
 
 def check_detach(detach: bool, attached_only: Mapping[str, Any]) -> None:
-    """Reject conflicting options. attached_only: their values by flag, None if not given."""
+    """Reject options that conflict with --detach.
+
+    attached_only: the options that need an attached run, by flag; None if not given.
+    """
     for flag, value in attached_only.items():
         if detach and value is not None:
             advice = {

@@ -105,7 +105,7 @@ def _check_key_files(one: NodeKeys, given: Path | None) -> DoctorCheck | None:
 
 
 def _agree(some: Sequence[str], others: Sequence[str]) -> bool:
-    """Return whether each side accepts the other's primary key, or either side has no key."""
+    """Return whether two nodes can communicate: each accepts the other's primary key, or either has no key."""
     return not some or not others or (some[0] in others and others[0] in some)
 
 

@@ -17,7 +17,10 @@ from meshnode.errors import InvalidInput
 
 
 def variants_of(models: Sequence[str], states: Sequence[Path], name: str | None) -> dict[str, dict[str, Any]]:
-    """Return each combination's options of POST /evaluate, by label. Raises InvalidInput for an unreadable state."""
+    """Return the POST /evaluate options for each combination of model and state, by label.
+
+    Raises InvalidInput for an unreadable state.
+    """
     from meshnode.evaluation.options import is_run_name
 
     loaded = {path: read_object(path, "--state", InvalidInput) for path in states}
@@ -42,7 +45,7 @@ def variants_of(models: Sequence[str], states: Sequence[Path], name: str | None)
 
 
 def check_models(models: Sequence[str], node: str | None) -> None:
-    """Reject a misspelt model before the other models have cost anything."""
+    """Reject a misspelled model name up front, before money is spent on the other models."""
     from meshnode.cli.http_client import get
     from meshnode.evaluation.pinning import unknown_model
 

@@ -1,4 +1,4 @@
-"""lm serve: the embedded model behind an OpenAI-compatible server."""
+"""The `lm serve` command, which runs the embedded model behind an OpenAI-compatible server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""run: map a program over a file. It is an evaluation without a metric, whose result is a table."""
+"""The `run` command, which maps a program over a file: an evaluation without a metric that outputs a table."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class OutputFile:
             self._file.write(text.encode(errors="backslashreplace"))
 
     def prepare(self) -> None:
-        """Put the content on disk beside the target."""
+        """Write the content to a temporary file beside the target."""
         with self.reporting_errors():
             self._file.flush()
             if self.is_stream:
@@ -95,7 +95,7 @@ class OutputFile:
                 self._pending.flush()
 
     def commit(self) -> None:
-        """Replace the target. One that cannot be renamed (a bind mount, a read-only directory) is written in place."""
+        """Replace the target by renaming, or write it in place if that fails (a bind mount, a read-only directory)."""
         with self.reporting_errors():
             try:
                 if self._pending is not None:
@@ -147,7 +147,7 @@ def write_result(path: Path, text: str) -> None:
 
 
 def _identity(path: str | Path) -> tuple[int, int] | str:
-    """A value that is equal for all names of one file."""
+    """Return a key that is the same for all paths of one file, including links."""
     try:
         found = os.stat(0 if path == "-" else path)
     except OSError:
@@ -156,7 +156,7 @@ def _identity(path: str | Path) -> tuple[int, int] | str:
 
 
 def _protected_kind(path: Path) -> str | None:
-    """Describe a file that commands read without a flag naming it, and that no output may replace."""
+    """Describe the file if outputs must never replace it, because commands read it implicitly."""
     if is_stream(path) or not path.is_file() or not os.access(path, os.R_OK):
         return None
     real = path.resolve()

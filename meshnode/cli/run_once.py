@@ -17,7 +17,10 @@ WAIT_S = 3600.0  # the node enforces the program's timeout; this one only guards
 
 
 def run_once(program: str, text: str, options: dict[str, Any], *, node: str | None, config: Config | None) -> None:
-    """Call a program and print the response as JSON. options: those of POST /evaluate. config: of a temporary node."""
+    """Call a program and print the response as JSON.
+
+    options: as for POST /evaluate. config: the configuration of a temporary node, if one is used.
+    """
     from meshnode.evaluation.datasets.json_reader import STRICT
 
     try:

@@ -135,7 +135,7 @@ def output_cell(row: StoredRow) -> str:
 
 
 def format_failed(result: Mapping[str, Any]) -> str:
-    """Format a result's number of failed rows, with infrastructure failures apart."""
+    """Format a result's number of failed rows, listing infrastructure failures separately."""
     count = result.get("infrastructure_failed")
     return str(result["failed"]) + (f" ({count} infrastructure, {result['failed'] - count} program)" if count else "")
 

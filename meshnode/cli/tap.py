@@ -1,4 +1,4 @@
-"""tap: the live stream of spans and events of the whole mesh."""
+"""The `tap` command, which streams the spans and events of the whole mesh."""
 
 from __future__ import annotations
 

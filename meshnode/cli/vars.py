@@ -1,4 +1,4 @@
-"""vars: the mesh's shared variables."""
+"""The `vars` commands, which read, change and watch the mesh's shared variables."""
 
 from __future__ import annotations
 

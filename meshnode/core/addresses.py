@@ -1,4 +1,4 @@
-"""Parses and formats HOST:PORT addresses, and relates them to this machine's own."""
+"""Parses and formats HOST:PORT addresses, and checks whether they belong to this machine."""
 
 from __future__ import annotations
 

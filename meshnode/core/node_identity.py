@@ -48,7 +48,7 @@ class Identity:
 
 
 def node_id_of(public_key: bytes) -> str:
-    """The id that belongs to a raw Ed25519 public key."""
+    """Derive the node id from a raw Ed25519 public key."""
     return hashlib.sha256(public_key).digest()[:16].hex()
 
 
@@ -93,7 +93,7 @@ def load_identity(data_dir: Path | None) -> Identity:
 
 
 def load_mesh_id(data_dir: Path | None) -> str | None:
-    """The mesh this data directory belongs to; None if it has not been in one."""
+    """Return the id of the mesh that this data directory belongs to, or None if it never joined one."""
     if data_dir is None:
         return None
     try:

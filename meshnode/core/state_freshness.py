@@ -56,7 +56,7 @@ class Freshness:
 
     @property
     def level(self) -> Level:
-        """The level as defined at the top of this module."""
+        """The freshness level: "unknown", "stale" or "current"; see the module docstring."""
         if not self.is_known:
             return "unknown"
         return "current" if self.is_synced and self._outage() is None else "stale"
@@ -69,7 +69,7 @@ class Freshness:
         return f"shared state is {level} on this node: {self._outage() or 'it has not synced since it started'}"
 
     async def wait(self) -> None:
-        """Wait for the first sync while it can be expected. In a lasting outage this returns immediately."""
+        """Wait a limited time for the first sync. In an outage that outlasts the grace period, return immediately."""
         if self.is_synced:
             return
         self._follow()
@@ -95,7 +95,7 @@ class Freshness:
             log.warning("reading stale shared state", reason=self.problem)
 
     def error(self) -> NoLeader:
-        """The error for an operation that needs fresher state."""
+        """Build the error for an operation that needs fresher state."""
         return NoLeader(f"{self.problem}; retry, or see `meshnode status`", retry_after_s=1.0)
 
     async def _wait_synced(self, timeout_s: float) -> None:

@@ -48,7 +48,7 @@ def describe_exception(error: BaseException) -> tuple[str, str, str]:
 
 
 def redacted_fault(error: BaseException) -> Fault:
-    """The error response for an exception of a handler or a tool."""
+    """Convert an exception of a handler or tool to an error response, with secrets redacted."""
     fault = to_fault(error)
     return Fault(fault.code, redacted_message(error) or fault.message, fault.retry_after_s)
 

@@ -126,7 +126,7 @@ def take(value: Any) -> tuple[str, Any] | None:
 
 
 def make(name: str, held: Any) -> Any:
-    """Reverse `take`. Raises InvalidInput if the data does not match the type."""
+    """Rebuild an object from the result of `take`. Raises InvalidInput if the data does not match the type."""
     known = _by_name.get(name)
     try:
         if known is not None:
@@ -204,7 +204,7 @@ def _make_random(held: Any) -> Random:
 
 
 def _numbers_of(value: Any) -> list[Any]:
-    """Return a count's position and step, which only its repr exposes in all Python versions."""
+    """Return the position and step of an `itertools.count`; only its repr exposes them in all Python versions."""
     return [literal_eval(part) for part in repr(value)[len("count(") : -1].split(", ")]
 
 

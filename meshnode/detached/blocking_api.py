@@ -54,11 +54,11 @@ class BlockingRunHandle:
     def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
     ) -> EvaluationResult | OptimisationResult:
-        """Wait for the run to end, and return what an attached run returns."""
+        """Wait for the run to end, and return the same result as `evaluate` or `optimize`."""
         return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
 
     def cancel(self) -> None:
-        """End the run for good. Its finished rows stay."""
+        """Cancel the run permanently. Its finished rows are kept."""
         self._run(self._handle.cancel())
 
     def pause(self) -> None:

@@ -49,7 +49,7 @@ class CopyWriter:
         self._failure: str | None = None
 
     async def fence(self) -> None:
-        """Lock earlier owners out of the listed copies. Call before reading anything."""
+        """Fence the listed copies, so that they reject writes from earlier owners. Call before reading anything."""
         await self.store.write(self._run_id, fence_of(self._epoch), Delta())
         await self.write(Delta(), FENCE_S)
 
@@ -92,7 +92,7 @@ class CopyWriter:
                 await self._send(self._mirror, Delta(run, creates=True))
 
     async def _backfill(self, mirror: _Mirror) -> None:
-        """Copy everything. Even a listed mirror can differ in the writes that were in flight at a takeover."""
+        """Copy the whole run to a mirror. Even a listed one may differ in writes that were in flight at a takeover."""
         sections: tuple[Section, ...] = ("parts", "rows", "history")
         for section in sections:
             after: int | None = -1

@@ -31,7 +31,7 @@ BATCH_BYTES = 4 << 20
 
 
 class Engine(Protocol):
-    """A node's entry points for attached runs."""
+    """The node's ordinary `evaluate` and `optimize` methods, through which a detached run executes."""
 
     @property
     def mesh_id(self) -> str:

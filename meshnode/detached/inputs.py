@@ -34,7 +34,7 @@ def encode_options(options: Mapping[str, Any]) -> Part:
 
 
 def decode_options(part: Part) -> dict[str, Any]:
-    """Reverse of `encode_options`."""
+    """Deserialize the result of `encode_options`."""
     stored = unpack(part.data)
     options: dict[str, Any] = stored["options"]
     for name, bounds in stored["ranges"].items():

@@ -39,7 +39,10 @@ class LocalStore:
         return self.info
 
     async def may_have_copies(self) -> bool:
-        """Whether the store is open or has held a copy. Spares other nodes the memory of the database library."""
+        """Whether the store is open or has ever held a copy.
+
+        Nodes for which this is false avoid the memory cost of importing the database library.
+        """
         if self.info is None and self._has_copies is None:
             self._has_copies = await asyncio.to_thread(self._has_fences)
         return self.info is not None or bool(self._has_copies)
@@ -53,11 +56,11 @@ class LocalStore:
         return await self.call(lambda store: store.read(run_id, section, after))
 
     async def fences(self) -> dict[str, int]:
-        """Return the fence of each copy."""
+        """Return the fencing token of each copy."""
         return await self.call(lambda store: store.fences())
 
     async def discard(self, run_id: str, fence: int) -> None:
-        """Delete a copy, unless it has a higher fence."""
+        """Delete a copy, unless it has a higher fencing token."""
         await self.call(lambda store: store.discard(run_id, fence))
 
     async def call(self, work: Callable[[SqlCopies], T]) -> T:

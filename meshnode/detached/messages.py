@@ -30,7 +30,7 @@ class WriteCopy(Request[bool], array_like=True, frozen=True):
 
 
 class ReadCopy(Request[Delta], array_like=True, frozen=True):
-    """Requests the page of a section that follows the key `after`."""
+    """Requests one page of a section of a run's copy, starting after the key `after`."""
 
     command: ClassVar[str] = "mesh.detached.read"
     reply: ClassVar[Any] = Delta
@@ -50,7 +50,7 @@ class AbortUpload(Request[bool], array_like=True, frozen=True):
 
 
 class LiveProgress(msgspec.Struct):
-    """An owner's latest figures. details: the engine's own progress report."""
+    """The latest progress of a run, as reported by its owner. details: the engine's own progress report."""
 
     done: int = 0
     score: float | None = None

@@ -60,7 +60,7 @@ class _Owned:
 
 
 class RunOwnership:
-    """One node's part in all detached runs."""
+    """Manages the detached runs that this node owns or holds a copy of."""
 
     def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, execute: Execute) -> None:
         self._mesh = mesh
@@ -134,7 +134,10 @@ class RunOwnership:
                 owned.engine = None  # a second cancellation would interrupt its last writes
 
     def _may_hold(self, record: RunRecord) -> bool:
-        """Whether to stand by. A node that merely shares a listed store does so only if the owner is gone."""
+        """Return whether this node should be a standby for the run.
+
+        A node that only shares a listed store qualifies only if the owner is gone.
+        """
         if any(copy.node == self._mesh.me.node_id for copy in record.copies):
             return True
         info = self._store.info
@@ -156,7 +159,7 @@ class RunOwnership:
             task.add_done_callback(lambda _: self._tasks.pop(record.run_id))
 
     async def _stand_by(self, record: RunRecord) -> None:
-        """Watch one epoch's owner, and claim the run once that node is not working on it."""
+        """Monitor the run's owner in one epoch, and claim the run if the owner stops working on it."""
         if not record.has_copy_in((await self._store.identify()).id):
             return
         clock = asyncio.get_running_loop().time
@@ -174,7 +177,7 @@ class RunOwnership:
         await self._own(record)
 
     async def _own(self, seen: RunRecord) -> None:
-        """Claim a run, execute it if it is active, and leave it with two copies."""
+        """Claim a run, execute it if it is active, and make sure that it has two copies."""
         await self._store.read(seen.run_id, "history")  # do not claim with a broken store
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
@@ -257,7 +260,7 @@ class RunOwnership:
                     await asyncio.wait([repair], timeout=LOST_S)  # one at a time, unless it takes long
 
     async def _needs_repair(self, record: RunRecord, store: str) -> bool:
-        """Whether this node should replace the other copy of an inactive run, and has somewhere to put it."""
+        """Whether an inactive run's other copy needs replacing by this node, and a store is available for it."""
         me = self._mesh.me.node_id
         for copy in record.copies:
             if copy != Copy(store, me) and not await self._is_lost(copy):

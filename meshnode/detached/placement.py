@@ -28,7 +28,10 @@ class Placement:
         self._failed_at: dict[str, float] = {}
 
     def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
-        """Return the nodes that can hold a copy: steadiest first, then other hosts than `beside`, then voters."""
+        """Return the nodes that can hold a copy, best first.
+
+        They are ordered by `steadiness`, then by being on a different host from `beside`, then by being a voter.
+        """
         members, me, voters = self._mesh.members(), self._mesh.me.node_id, self._voters()
         taken = {copy.node for copy in beside}
         hosts = {_host(one) for one in members if one.node_id in taken}

@@ -27,7 +27,7 @@ def final_text(value: Any) -> Any:
 
 
 def _conclusion(value: Any) -> str:
-    """Return the content of the last box, or else the whole final text, without LaTeX markup."""
+    """Return the content of the last LaTeX box, or else the whole final text, without LaTeX markup."""
     text = final_text(str(value)).translate(PLAIN)
     boxes = [box for box in _BOX.findall(text) if box.strip()]
     return re.sub(r"^\s*-\s+", "-", without_latex(boxes[-1])) if boxes else without_latex(text)

@@ -86,7 +86,7 @@ async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
 
 
 def used_up(message: str) -> BudgetUsedUp | None:
-    """Return the budget error contained in a row's error message, or None."""
+    """Return the budget error contained in a row's error message, or None if it has another cause."""
     found = _USED_UP.search(message) if "is used up" in message else None
     return None if found is None else BudgetUsedUp(found[0])
 

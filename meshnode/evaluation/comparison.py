@@ -99,7 +99,7 @@ def compare(
 
 
 def diff_of(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> list[str]:
-    """The lines of a unified diff of two programs' states: instructions, demos, variables; none if they are alike."""
+    """Return a unified diff of two program states (instructions, demos, variables); empty if they are equal."""
     before, after = _lines(first), _lines(second)
     return [line.rstrip("\n") for line in difflib.unified_diff(before, after, "first", "second", n=2)]
 

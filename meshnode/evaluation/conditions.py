@@ -1,7 +1,7 @@
-"""The conditions under which a run's rows were made: app version, pushed files, variables, models and their settings.
+"""Records the conditions that produced a run's rows: app version, pushed files, variables, models and settings.
 
-Workers report them with every row. A stored row holds only the facts that no earlier row has, so reading the rows
-rebuilds the whole record, also after a crash.
+Workers report them with every row, each as a `Fact`. A stored row holds only the facts that no earlier row has, so
+reading the rows rebuilds the whole record, also after a crash.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _LABELS = {
 
 
 class Conditions:
-    """The distinct values of each fact, in the order of their first use."""
+    """The distinct values of each condition in a run, in order of first use."""
 
     def __init__(self) -> None:
         self._values: dict[tuple[str, str], list[str]] = {}
         self._stored: set[Fact] = set()
 
     def add(self, facts: Iterable[Fact]) -> None:
-        """Record facts, within the size limits."""
+        """Record conditions, up to the size limits."""
         for kind, name, value in facts:
             if (kind, name) in self._values or len(self._values) < MAX_NAMES:
                 values = self._values.setdefault((kind, name), [])
@@ -46,7 +46,10 @@ class Conditions:
                     values.append(value)
 
     def to_store(self, facts: Iterable[Fact], *, has_failed: bool) -> tuple[Fact, ...]:
-        """Record a row's facts and return those to store with it. A failed row may be replaced, so none rely on it."""
+        """Record a row's conditions, and return the new ones, which must be stored with it.
+
+        A failed row may be replaced later, so other rows never rely on the conditions that it stores.
+        """
         if not (new := [one for one in facts if one not in self._stored]):
             return ()
         self.add(new)
@@ -56,7 +59,7 @@ class Conditions:
         return kept
 
     def describe(self) -> dict[str, Any]:
-        """Return lists of values by kind, and by name where a kind has names."""
+        """Return the recorded values grouped by kind, and then by name for variables and models."""
         found: dict[str, Any] = {}
         files: dict[str, None] = {}
         for (kind, name), texts in sorted(self._values.items()):
@@ -95,7 +98,7 @@ def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
 
 
 def labelled(conditions: Mapping[str, Any]) -> dict[str, str]:
-    """Format a run's conditions for display, one entry per fact."""
+    """Format a run's conditions for display, one entry per condition."""
     return {label: ", ".join(map(_text, values)) for label, values in _by_label(conditions).items()}
 
 
@@ -110,7 +113,7 @@ def mixed(conditions: Mapping[str, Any]) -> list[str]:
 
 
 def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
-    """Return both values of each fact in which two runs differ; nothing if either recorded no conditions."""
+    """Return both values of each condition in which two runs differ; empty if either recorded none."""
     if not (before and after):
         return {}
     first, second = labelled(before), labelled(after)

@@ -1,4 +1,4 @@
-"""Reads the stored forwards of a named DSPy run for display, without importing DSPy.
+"""Reads the stored `forward` calls of a named DSPy run for display, without importing DSPy.
 
 Such a run stores each worker response as it was serialized (`integrations.dspy.worker`, `integrations.dspy.codec`).
 A forward has no score, and its arguments are stored only as a hash: the inputs of its first predictor are shown.
@@ -19,7 +19,7 @@ TAG = "\0mesh"  # the key that marks a serialized DSPy or pydantic value
 
 
 def read_forward(stored: bytes) -> tuple[Any, Any, Account]:
-    """The inputs, the prediction, and the model usage and steps of one forward."""
+    """Return the inputs, prediction, model usage and steps of one stored `forward` call."""
     response = unpack(stored)
     trace = [(name, _untagged(inputs), _untagged(outputs)) for name, _, inputs, outputs in response["trace"]]
     prediction = _untagged(response["prediction"]) if response["place"] is None else trace[response["place"]][2]

@@ -1,4 +1,4 @@
-"""Confidence intervals and tests for scores. Copies of one example are never independent evidence."""
+"""Confidence intervals and significance tests for scores. Duplicate examples do not count as independent samples."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Method: TypeAlias = Literal["exact", "bootstrap", "normal"]
 
 
 class MeanInterval:
-    """The interval of one run's mean score, in bounded memory.
+    """Computes the confidence interval of one run's mean score, in bounded memory.
 
     Wilson's for right-or-wrong scores and Student's otherwise, both at Kish's effective sample size.
     """
@@ -38,7 +38,7 @@ class MeanInterval:
         self._is_binary = True
 
     def add(self, digest: bytes, score: float) -> None:
-        """Add a row by its example's digest."""
+        """Add a row's score. The digest of its example identifies duplicates."""
         copies = self._copies.get(digest, 0)
         if copies or len(self._copies) < MAX_TRACKED:
             self._copies[digest] = copies + 1
@@ -72,7 +72,7 @@ def _student(freedom: int) -> float:
 
 
 class Difference(NamedTuple):
-    """The interval of a mean paired difference. p_value: two-sided, from the exact test only."""
+    """The confidence interval of a mean paired difference. p_value: two-sided; set only by the exact test."""
 
     low: float
     high: float
@@ -84,8 +84,8 @@ class Difference(NamedTuple):
 def paired_difference(sums: Sequence[float], copies: Sequence[int]) -> Difference:
     """Test the mean difference per row. For each distinct example, give its summed difference and number of rows.
 
-    Few changes get Fisher's sign-flip test, which for right-or-wrong scores is McNemar's exact test. More get the
-    percentile bootstrap over examples, and large samples the normal approximation.
+    If few examples changed, this uses Fisher's sign-flip test, which for right-or-wrong scores is McNemar's exact test.
+    With more changes it uses the percentile bootstrap over examples, and for large samples the normal approximation.
     """
     changed = [(one, count) for one, count in zip(sums, copies, strict=True) if one]
     if not changed:
@@ -125,7 +125,7 @@ def _sign_flip_test(changes: Sequence[float], rng: random.Random) -> float:
 def _subsample_interval(
     changed: Sequence[tuple[float, int]], unchanged: int, rows: int, rng: random.Random
 ) -> tuple[float, float]:
-    """Invert the sign-flip test, by the means of random halves (Hartigan, JASA 64, 1969)."""
+    """Compute the interval matching the sign-flip test from means of random halves (Hartigan, JASA 64, 1969)."""
     sums, copies = zip(*changed, strict=True)
     if 0.5 ** (len(changed) + unchanged) > _TAIL:  # no result could be significant, so nothing is excluded
         reach = max(1.0, *(abs(one / count) for one, count in changed))

@@ -1,4 +1,4 @@
-"""Fixes the variables and the default state, and checks the model of a run that starts."""
+"""Pins the shared variables and the promoted state at the start of a run, and checks that its model exists."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OFFERS_S = 2.0  # a node that has just joined may not know the models yet
 
 
 class Pins:
-    """Reads the mesh's current values for a run to keep."""
+    """The source of the current values that a run pins when it starts."""
 
     def __init__(self, mesh: Mesh, variables: Variables) -> None:
         self._mesh = mesh

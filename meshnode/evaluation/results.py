@@ -26,7 +26,7 @@ class Row(msgspec.Struct, frozen=True):
     index: the 0-based input position. node: the name of the node that ran it. seconds: the time in the program, plus
     the metric if the node computed it. scores: all scores by name, if there are several. feedback: the metrics'
     reasons. failed_metrics: further metrics that raised. truncated: a response hit its token limit. uses: its model
-    usage, if the run is stored. facts: the conditions that it was the first to use; None if they were not recorded.
+    usage, if the run is stored. facts: the conditions that no earlier row used; None if they were not recorded.
     """
 
     index: int
@@ -195,12 +195,14 @@ def percent(total: float, count: int) -> float:
 
 
 def row_with_its_run(row: Row) -> dict[str, Any]:
-    """As `row_to_json`, with the node that ran it and how long its program took."""
+    """Like `row_to_json`, but add the node that ran the row and the time that its program took."""
     return {**row_to_json(row), "node": row.node, "seconds": round(row.seconds, 6)}
 
 
 def row_to_json(row: Row) -> dict[str, Any]:
-    """{"index", "score", "prediction", "error"} in plain JSON values; error is null or {type, message, traceback}.
+    """Convert a row to JSON values: {"index", "score", "prediction", "error"}.
+
+    "error" is null or {type, message, traceback}.
 
     "scores", "feedback", "failed_metrics" and "truncated" appear only if set.
     """
@@ -219,7 +221,7 @@ def row_to_json(row: Row) -> dict[str, Any]:
 
 
 def row_from_json(fields: Mapping[str, Any]) -> Row:
-    """Reverse of `row_to_json` and `row_with_its_run`."""
+    """Rebuild a row from the result of `row_to_json` or `row_with_its_run`."""
     error = fields["error"] and TaskError(**fields["error"])
     known = {name: value for name, value in fields.items() if name in Row.__struct_fields__}
     return Row(**{**known, "error": error, "failed_metrics": tuple(fields.get("failed_metrics", ()))})

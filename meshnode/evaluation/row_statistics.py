@@ -19,7 +19,7 @@ BUCKETS_PER_E = 100  # of the latency histogram, for a resolution of 1 %
 
 
 class RowStatistics:
-    """Takes each row once, in input order."""
+    """Accumulates a run's statistics. Add each row once, in input order."""
 
     def __init__(self) -> None:
         self.conditions = conditions.Conditions()
@@ -51,7 +51,7 @@ class RowStatistics:
             self._usage.add(row.uses)
 
     def fields(self) -> dict[str, Any]:
-        """Return the fields of `EvaluationResult` that the rows determine."""
+        """Return the fields of `EvaluationResult` that are computed from the rows."""
         described = self.conditions.describe() | {"data": [self._data.hexdigest()[:16]]}
         return {
             "scores": {name: percent(total, self._counts[name] + self._failed) for name, total in self._sums.items()},

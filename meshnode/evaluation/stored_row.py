@@ -150,7 +150,7 @@ def account_of(finished: Finished) -> Account | None:
 
 
 def _forward_row(finished: Finished, first: int) -> StoredRow:
-    """Decode a row in the format of named DSPy runs, or return a placeholder if that fails too."""
+    """Decode a row stored by a named DSPy run, or return a placeholder if that fails too."""
     index, score = finished.index - first, finished.score
     try:
         inputs, prediction, account = read_forward(finished.outcome)

@@ -61,7 +61,7 @@ def line_of(value: Any, most: int) -> str:
 
 
 def frame(rows: Iterable[Any]) -> Any:
-    """Rows as a pandas.DataFrame, by index. Raises InvalidInput where pandas is not installed."""
+    """Return the rows as a pandas.DataFrame, by row index. Raises InvalidInput if pandas is not installed."""
     try:
         pandas = import_module("pandas")
     except ModuleNotFoundError:

@@ -21,7 +21,7 @@ OBSERVER_SETTING = "_mesh_observer"
 
 
 def observer_here() -> TaskObserver | None:
-    """Return the observer of the evaluation that this code runs for."""
+    """Return the observer of the current evaluation task, if any."""
     found: TaskObserver | None = current_observer.get() or dspy.settings.get(OBSERVER_SETTING)
     return found
 
@@ -52,7 +52,7 @@ def observe_requests() -> None:
 def _prepare(
     observer: TaskObserver, lm: Any, args: tuple[Any, ...], options: dict[str, Any]
 ) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
-    """Return the model and arguments to call instead."""
+    """Apply the evaluation's options, and return the model and arguments to use for the request."""
     if observer.model and lm.model != PREFIX + observer.model:
         sampling = {name: value for name, value in lm.kwargs.items() if name in SAMPLING}
         lm = _mesh_model(observer.model).copy(cache=lm.cache, **sampling)
@@ -73,7 +73,10 @@ def _record(observer: TaskObserver, lm: Any, response: Any) -> Any:
 
 
 def _note_truncation(record: logging.LogRecord) -> bool:
-    """A call with a string, or any call in DSPy 3.4, returns only text. Its truncation shows only in this warning."""
+    """Detect a truncated response from DSPy's log warning.
+
+    A call with a string, or any call in DSPy 3.4, returns only text, so the warning is the only sign.
+    """
     if "truncated" in str(record.msg) and (observer := observer_here()) is not None:
         observer.add_response("", None, "length")
     return True

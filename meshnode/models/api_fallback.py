@@ -106,7 +106,10 @@ class _ChatFallback:
         return await self._backend(msgspec.structs.replace(call, form="chat", body=encode(chat), headers=headers))
 
     async def _post_standard(self, call: Call, chat: dict[str, Any]) -> Answer:
-        """Send a request, adapting it to the server's dialect. Each retry has lost a field, so the loop ends."""
+        """Send a request, adapting it and retrying whenever the server rejects one of its fields.
+
+        Each retry removes a field, so the loop ends.
+        """
         chat = to_standard_chat(chat)
         if self._rejects_max_tokens:
             chat = with_completion_tokens(chat)

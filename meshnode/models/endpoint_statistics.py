@@ -104,5 +104,5 @@ def with_statistics(backend: Backend, statistics: EndpointStatistics) -> Backend
 
 
 def smoothed(before: float, now: float) -> float:
-    """An exponentially weighted mean that begins at its first value."""
+    """Update an exponentially weighted moving average. The first sample initializes it."""
     return before + _WEIGHT * (now - before) if before else now

@@ -11,8 +11,8 @@ rendezvous affinity   a hash of the prompt's key and the endpoint's name (Thaler
 Every node computes the same rendezvous affinities, so nodes agree without sharing a table. They also agree on what to
 move when an endpoint is busy: the prefixes for which another endpoint scores nearly as high. Hashing spreads prefixes
 unevenly, however, so it only dominates while other nodes are sending requests too, and never for a conversation that
-this node has seen. An optimisation knows better than the hash: the lanes of its candidates
-(`meshnode.programs.tasks.lanes`) are dealt to the servers in turn.
+this node has seen. An optimisation overrides the hash: the lanes of its candidates
+(`meshnode.programs.tasks.lanes`) are assigned to the servers round-robin.
 
 A prefix with more requests in flight than one endpoint's share loses its value, and so spreads over the endpoints. No
 endpoint gets a request while it is far above the mean load (bounded loads: Mirrokni, Thorup and Zadimoghaddam 2018).
@@ -59,7 +59,10 @@ _MAX_POOL = 64
 
 
 class _Prefix:
-    """This node's requests with one prefix. last_sent: the value of `sent` after each endpoint's latest request."""
+    """Tracks this node's requests that share one prompt prefix.
+
+    last_sent: the value of `sent` after each endpoint's latest request.
+    """
 
     __slots__ = ("in_flight", "last_sent", "longest_bytes", "sent")
 
@@ -77,7 +80,10 @@ class _Prefix:
 
 
 class _Traffic:
-    """This node's requests to one model. sharing: 0 if no other node has used the model lately, up to 1."""
+    """Tracks this node's requests to one model.
+
+    sharing: from 0 to 1, how much other nodes have recently used the model too.
+    """
 
     __slots__ = ("in_flight", "sent_at", "sharing")
 

@@ -26,9 +26,9 @@ class Block(NamedTuple):
 
 
 class Prompt(NamedTuple):
-    """A prompt's complete blocks.
+    """A prompt split into complete blocks.
 
-    key_blocks: how many of them form its routing key. size_bytes: that of the whole prompt.
+    key_blocks: the number of blocks that form its routing key. size_bytes: the size of the whole prompt.
     """
 
     model: str

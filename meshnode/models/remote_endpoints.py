@@ -86,7 +86,7 @@ class RemoteEndpoint:
 
     @property
     def _in_flight(self) -> int:
-        """The requests from this node."""
+        """The number of in-flight requests from this node to the endpoint."""
         return self._window.running + self._window.waiting
 
     def offer(self) -> Offer:

@@ -93,7 +93,7 @@ class StreamStatus:
         return self.error is None and (self.is_terminated or (bool(self._finished) and all(self._finished.values())))
 
     def update(self, event: bytes) -> None:
-        """Account for the next event."""
+        """Update the status from the next stream event."""
         if not self.is_thinking and event.startswith(_DELTA_STARTS):
             is_notable = _NOTABLE_WITH_CHOICES if 0 in self._finished else _NOTABLE_WITHOUT_CHOICES
             if not is_notable(event):

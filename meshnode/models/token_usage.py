@@ -85,7 +85,7 @@ def _tier(name: Any) -> str:
 
 
 def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
-    """Read usage in OpenAI's or Anthropic's format. Return None if it counts nothing, or is not final."""
+    """Parse usage in OpenAI's or Anthropic's format. Return None if it is empty or not final."""
     if not counters or payload.status in ("queued", "in_progress"):
         return None
     if counters.keys() <= _PLAIN_COUNTERS and payload.service_tier is None and payload.output is None:

@@ -6,7 +6,7 @@ import msgspec
 
 
 class UsageDetails(msgspec.Struct, omit_defaults=True):
-    """The parts of a response that affect its price, besides the token totals."""
+    """The properties of a response, other than token totals, that affect its price."""
 
     written: int = 0  # prompt tokens written to the prompt cache
     written_1h: int = 0  # the part of `written` that is cached for an hour

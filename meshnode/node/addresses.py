@@ -19,7 +19,7 @@ GOSSIP, HTTP = 0, 5  # offsets from the base port; the channels stand between, +
 
 
 def host_of(config: Config) -> str:
-    """The host that others should use: as advertised, else as bound, else the one the routing table picks."""
+    """Return the host that peers should use: the advertised one, else the bound one, else the default route's."""
     if config.advertise is not None:
         return split_address(config.advertise)[0] if has_port(config.advertise) else config.advertise.strip("[]")
     if not _is_wildcard(config.bind):
@@ -54,7 +54,7 @@ def _is_wildcard(host: str) -> bool:
 
 
 def _outgoing_host(seeds: Sequence[str], family: socket.AddressFamily) -> str:
-    """A first guess, which a member confirms or corrects (`meshnode.cluster.relay.monitor`)."""
+    """Guess this machine's address. A member later confirms or corrects it (`meshnode.cluster.relay.monitor`)."""
     for target in (*seeds, ANY_HOST):
         with socket.socket(family, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
             probe.connect(split_address(target))

@@ -1,4 +1,4 @@
-"""A mesh for blocking code: notebooks, scripts, DSPy. `connect` runs a client node on a thread of its own."""
+"""The blocking API for notebooks, scripts and DSPy. `connect` runs a client node in a background thread."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class BlockingMesh:
         return BlockingModels(self._request_model, self._submit)
 
     async def _request_model(self, call: Call) -> Answer:
-        """Send a model request, at the cost of the named run if one is open."""
+        """Send a model request, charged to the current named run if there is one."""
         if run := named_run():
             call = msgspec.structs.replace(call, origin=msgspec.structs.replace(call.origin, run=run))
         return await self._node.models.ask(call)
@@ -271,7 +271,7 @@ class BlockingMesh:
         return made
 
     def DemoConsensus(self, **options: Any) -> DemoConsensus:  # noqa: N802 - an optimizer as those above
-        """An optimizer whose demos the whole mesh agreed on: `mesh.DemoConsensus(metric="exact").compile(…)`."""
+        """Return an optimizer that selects demos by consensus: `mesh.DemoConsensus(metric="exact").compile(…)`."""
         node = self._node
         make = self._dspy("consensus").DemoConsensus
         made: DemoConsensus = make(node.mesh, node.demos, node.app, self._run, **options)

@@ -128,7 +128,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             await asyncio.wait([registered], timeout=_REGISTERED_S if self.home.state.freshness.is_synced else 0)
 
     def _is_unused(self) -> bool:
-        """Whether this node is alone, and neither its state nor its spend records hold anything of value."""
+        """Whether this node has no peers, and discarding its state and spend records would lose nothing."""
         others = [member for member in self.membership.members() if member.node_id != self.membership.me.node_id]
         return (
             all(member.role == "client" and member.state in ("left", "dead") for member in others)

@@ -80,7 +80,7 @@ class Drain:
         return bool(origin.mark or origin.run or origin.program) and self._requests() > 0
 
     async def _flush(self) -> None:
-        """Make a round trip behind the last responses, so that the gossiped leave message cannot overtake them."""
+        """Do a round trip to peers after the last responses, so that the gossiped leave cannot overtake them."""
         channel, timeout_s = self._parts.channels["inference"], self._parts.config.leave_timeout_s
         peers = [peer for peer in self._parts.channels.peers() if channel.is_linked(peer)]
         trips = (self._dispatch.request(peer, DeliveryBarrier(), timeout_s=timeout_s) for peer in peers)

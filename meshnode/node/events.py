@@ -56,7 +56,7 @@ class NodeEvents:
         return self._events.on_event(name, lambda peer, payload: listener(unpack(payload), Context(peer, math.inf)))
 
     def on_query(self, name: str, listener: Listener) -> None:
-        """Answer queries of that name with what `listener(payload, context)` returns; None: no answer."""
+        """Respond to queries of this name with the result of `listener(payload, context)`, unless that is None."""
 
         def answer(peer: str, payload: bytes) -> bytes | Awaitable[bytes | None] | None:
             found = listener(unpack(payload), Context(peer, math.inf))

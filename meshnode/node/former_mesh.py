@@ -1,4 +1,4 @@
-"""Returns a founder that restarted without its state to the mesh that it founded earlier.
+"""Lets a founding node that restarted without its state rejoin its original mesh.
 
 Such a node has no seeds, so it would found a second mesh, with fresh budgets. Its former peers send invitations to its
 address, authenticated by the mesh key (`reconnect`). It acts on one:
@@ -80,7 +80,7 @@ class FormerMesh:
 
     @property
     def problem(self) -> str | None:
-        """The split that this node has seen lately, if any."""
+        """A description of a recently detected split into two meshes, if any."""
         return self._split if time.monotonic() - self._split_at < REPORT_S else None
 
     def _on_other_mesh(self, request: JoinRequest, own_mesh: str | None) -> bool:
@@ -108,7 +108,10 @@ class FormerMesh:
 
 
 def holds_only_configuration(machine: Machine, declared: Collection[str]) -> bool:
-    """Whether the state has nothing but the app's variables, as declared, and unused limits from the configuration."""
+    """Whether the state holds only what the configuration would recreate.
+
+    That is the app's variables as declared, and configured limits that are unused.
+    """
     return (
         all(one.declaration.name in declared and one.history[-1].what == "registered" for one in machine.variables)
         and all(account.ordered == NONE and not account.periods for _, account in machine.ledger)

@@ -87,7 +87,7 @@ async def bind(
 
 
 def _bind_base_port(config: Config) -> tuple[socket.socket, socket.socket | None]:
-    """Gossip's socket, and the TCP socket on the same port for relaying and direct links, if needed and free."""
+    """Bind the gossip socket and, if needed and free, the same TCP port for relaying and direct links."""
     port = config.port + GOSSIP if config.port else 0
     for tries_left in reversed(range(1 if port else PORT_ATTEMPTS)):
         gossip = open_socket(config.bind, port, transport=config.gossip_transport)

@@ -110,7 +110,7 @@ class MemberDirectory:
         return self._by_id.get(node_id)
 
     def resolve(self, peer: str) -> str:
-        """The node id that an id or a name stands for; raises Unreachable."""
+        """Resolve a node id or name to a node id. Raises Unreachable."""
         if peer in self._by_id:
             return peer
         holders = self._by_name.get(peer)

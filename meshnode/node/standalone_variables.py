@@ -1,9 +1,9 @@
 """Shared variables without a node: for scripts, and for tests of programs.
 
-    with meshnode.variables_at("redis://localhost/0") as variables:          # those of a mesh that keeps them there
+    with meshnode.variables_at("redis://localhost/0") as variables:          # a mesh that uses this Redis backend
         variables.set("temperature", 0.3)
 
-    with meshnode.variables_at("memory:", app=app) as variables:             # a test: nothing is started, nothing stays
+    with meshnode.variables_at("memory:", app=app) as variables:             # for tests: no node, nothing persisted
         variables.set("strategy", "thorough")
         assert build_qa()({"question": "Why?"})["steps"] == 3
 

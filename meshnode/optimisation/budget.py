@@ -11,7 +11,7 @@ from meshnode.models.limits.spend_replication import mesh_spend
 
 
 async def remaining_budget(mesh: Mesh, run_id: str, budget_usd: float | None) -> float | None:
-    """Return the limit for a run that is starting or resuming: its budget, less what it has spent. None is no limit.
+    """Return a starting or resuming run's budget minus what it has spent, or None for no limit.
 
     Raises InvalidInput, NoLeader or OutcomeUnknown.
     """

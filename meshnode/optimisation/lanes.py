@@ -33,7 +33,7 @@ def in_prompt_order(numbered: Iterable[tuple[int, Candidate]]) -> list[tuple[int
 
 
 class Lanes:
-    """Limits how many candidates are evaluated at once, and gives each a number that no other running one has."""
+    """Limits concurrent candidate evaluations, and gives each running one a unique lane number."""
 
     def __init__(self, count: int) -> None:
         self._free: asyncio.PriorityQueue[int] = asyncio.PriorityQueue()

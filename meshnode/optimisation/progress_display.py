@@ -118,7 +118,7 @@ def _is_done(progress: AnyProgress) -> bool:
 
 
 def _notebook_display() -> Any:
-    """IPython's `display`, if this is the kernel of a notebook (a plain IPython shell has a terminal)."""
+    """Return IPython's `display` in a notebook kernel, or None. A plain IPython shell uses the terminal."""
     ipython = sys.modules.get("IPython")
     shell = ipython.get_ipython() if ipython is not None else None
     if shell is None or getattr(shell, "kernel", None) is None:

@@ -150,7 +150,7 @@ class BlockingPrograms:
 
 
 def _state_of(given: Any) -> dict[str, Any]:
-    """Return the state itself, also from the result of a search or its JSON."""
+    """Return a state as a dict, extracting it if given an optimisation or demo selection result, or its JSON."""
     if isinstance(given, OptimisationResult):
         return given.state
     if isinstance(given, Selection):

@@ -1,6 +1,6 @@
-"""Strategies by name: ours, those registered by call, and those other packages declare.
+"""The registry of search strategies: built-in ones, those added with `register`, and plugins.
 
-# pyproject.toml of a package that brings one
+# pyproject.toml of a plugin
 [project.entry-points."meshnode.strategies"]
 annealing = "their_package:Annealing"          # called as Annealing(space, rng, **options)
 """

@@ -37,7 +37,7 @@ class BuildOnly(Evaluation):
 
 
 def was_built(error: MeshError) -> bool:
-    """Whether this error of a task with `NO_INPUTS` shows that its program was built."""
+    """Whether the error from a task with `NO_INPUTS` shows that the program was built successfully."""
     return _WAS_BUILT in str(error)
 
 

@@ -170,12 +170,11 @@ class App:
         choices: Any = None,
         description: str = "",
     ) -> Variable[T]:
-        """Declare a shared variable and return its declaration, by which programs read it.
+        """Declare a shared variable and return its declaration, which programs use to read it.
 
         type: float, int, bool, str, "choice" or "module".
         ge, le: the smallest and the largest number that is allowed.
-        choices: a list of what a str or a choice may be; for a module a dict from each choice to the function that
-            builds it.
+        choices: the allowed values of a str or choice variable; for a module, a dict from each choice to its builder.
         """
         variable: Variable[T] = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
         self._add("variable", name, self._variables, variable)
@@ -214,7 +213,7 @@ class App:
 
     @property
     def programs(self) -> Mapping[str, Callable[[], Any]]:
-        """Builders by name; those of roles by the role's path, "inference.cache"."""
+        """Program builders by name. A role's builder is listed under its path, such as "inference.cache"."""
         return self._newest(self._programs, lambda app: app._programs)
 
     @property
@@ -413,7 +412,10 @@ def _load_in_thread(location: str, folder: Path | None) -> Future[App]:
 
 @contextlib.contextmanager
 def _ignore_signal_handlers() -> Iterator[None]:
-    """Let this thread set signal handlers without effect: Python refuses them here, and the node has its own."""
+    """Ignore attempts to set signal handlers in this thread.
+
+    Python forbids that outside the main thread, and the node installs its own.
+    """
     thread, real = threading.get_ident(), signal.signal
 
     def set_handler(number: Any, handler: Any) -> Any:

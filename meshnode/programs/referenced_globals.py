@@ -78,7 +78,7 @@ class ReferencedGlobals:
 
 
 def names_in(code: types.CodeType) -> frozenset[str]:
-    """All names of globals and attributes in a piece of code, and in what is defined within it."""
+    """Return all global and attribute names that a code object uses, including in nested functions."""
     found = set(code.co_names)
     for part in code.co_consts:
         if isinstance(part, types.CodeType):

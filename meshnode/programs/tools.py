@@ -1,4 +1,4 @@
-"""Tools: plain functions with a schema, called by name across the mesh, their arguments checked before they run.
+"""Tools: plain functions with a schema, which are called by name across the mesh with validated arguments.
 
     @app.tool
     def lookup(word: str, limit: int = 3) -> list[str]:

@@ -157,7 +157,7 @@ class AccessControl:
         await _refuse(send, status_of(error), error.code, str(error))
 
     async def _serve_until_revoked(self, key: ApiKey, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve a request, but end its stream once the key is revoked or expired: /tap, for one, never ends."""
+        """Serve a request, but end its stream once the key is revoked or expires. Streams like /tap never end."""
         cutoff = asyncio.timeout(None)
 
         async def send_while_current(message: Message) -> None:

@@ -36,7 +36,7 @@ class QueryRuns(Request[bytes], array_like=True, frozen=True):
 
 
 class MeshRuns:
-    """The runs of a whole mesh, as one audience sees them.
+    """The stored runs of a whole mesh, filtered by who is asking.
 
     "peer" sees only the runs made in this mesh. "remote", an HTTP client on another host, also sees this store's runs
     from releases that recorded no mesh. "local" sees this whole store.

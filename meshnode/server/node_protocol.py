@@ -46,7 +46,7 @@ class Ecosystems(Protocol):
 
 
 class ServedNode(Protocol):
-    """A node as its HTTP server sees it. The real one is `meshnode.Node`; tests use a stand-in."""
+    """The node interface that the HTTP server uses. `meshnode.Node` implements it; tests use a fake."""
 
     @property
     def serving(self) -> bool:

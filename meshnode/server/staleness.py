@@ -19,7 +19,7 @@ class StaleHeader:
         self._node = node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on, after the first sync if that can still be expected."""
+        """Wait a limited time for the first sync, then forward the request and mark a stale response."""
         freshness = self._freshness_for(scope.get("path", ""))
         if freshness is None:
             await self._app(scope, receive, send)

@@ -38,7 +38,10 @@ UNKNOWN_STATE = ""
 
 
 class _UnknownVariables(Mapping[str, Any]):
-    """Holds a run's own overrides; reading anything else raises NoLeader, so that no default takes its place."""
+    """The variables of a run while the shared values are unknown.
+
+    It holds only the run's overrides. Reading any other variable raises NoLeader, so that no default is used instead.
+    """
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = values
@@ -56,7 +59,7 @@ class _UnknownVariables(Mapping[str, Any]):
 
 
 def guarded(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The variables that a program sees, given those pushed to its worker."""
+    """Return the variables that a program sees. If the pushed values are unknown, reading them raises NoLeader."""
     return _UnknownVariables(values) if UNKNOWN_STATE in values else values
 
 

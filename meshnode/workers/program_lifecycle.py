@@ -1,15 +1,15 @@
 """Programs with a life cycle: `init(session)` does the setup that `forward` reuses on every call.
 
     class Answer:
-        def init(self, session):                     # plain or async; whatever is slow to build
+        def init(self, session):                     # sync or async; put slow setup here
             self.strategy = STRATEGIES[session.variables["strategy"]]()
 
         def forward(self, inputs, session=None):
             return self.strategy(inputs)
 
-`init` runs on a fresh copy of the built program, before the first forward, and again, on a further copy,
-before a forward in a session where a variable that it read has another value. So a variable that is set anywhere in the
-mesh takes effect with the next run, nothing is restarted, and no run sees a program that is half prepared.
+`init` runs on a fresh copy of the built program, before the first `forward` call. It runs again, on a new copy,
+whenever a variable that it read has a different value in the calling session. So a variable that is set anywhere in the
+mesh takes effect with the next run, nothing is restarted, and no run sees a program that is partly initialized.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class ToolResult(msgspec.Struct, array_like=True, frozen=True, tag=7):
 
 
 class Stop(msgspec.Struct, array_like=True, frozen=True, tag=8):
-    """Exit now."""
+    """Tells the worker to exit immediately."""
 
 
 # From a worker.
@@ -162,13 +162,13 @@ class TimedOut(msgspec.Struct, array_like=True, frozen=True, tag=25):
 
 
 class Built(msgspec.Struct, array_like=True, frozen=True, tag=30):
-    """A job's program is built, so its run timeout starts now."""
+    """Reports that a job's program is built, so its run timeout starts now."""
 
     job: int
 
 
 class Stuck(msgspec.Struct, array_like=True, frozen=True, tag=26):
-    """A job that timed out can't be stopped: this worker should be replaced."""
+    """Reports that a timed-out job cannot be stopped, so this worker should be replaced."""
 
     job: int
 
@@ -178,7 +178,10 @@ class Pong(msgspec.Struct, array_like=True, frozen=True, tag=27):
 
 
 class ToolCall(msgspec.Struct, array_like=True, frozen=True, tag=28):
-    """The program of `job` calls a tool of its session's owner with packed arguments, a mapping."""
+    """A request from the program of `job` to call a tool, with a packed mapping of arguments.
+
+    The tool runs on the node that owns the program's session.
+    """
 
     call: int
     job: int

@@ -27,7 +27,7 @@ UNSCORED: Scored = None, None
 
 
 def stored_prediction(task: Task) -> Program | None:
-    """Return a program that only returns the task's prediction, if it has one to score."""
+    """If the task only rescores a stored prediction, return a program that returns that prediction."""
     if task.options is None or (packed := task.options.prediction) is None:
         return None
     return Program(task.program, lambda _inputs: unpack(packed))
@@ -59,7 +59,7 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
 
 
 def task_variables(app: App, task: Task, program: Program, shared: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the variables that a task sees. Its program's state overrides its own, which override the shared ones."""
+    """Return the variables that a task sees. Precedence: program state, then the task's, then the shared ones."""
     variables = shared
     if task.options is not None and task.options.is_pinned:
         variables = MappingProxyType({name: variable.initial for name, variable in app.variables.items()})

@@ -19,7 +19,7 @@ class Interrupted(BaseException):
 
 
 class Job:
-    """One piece of work for a thread; `thread` is the one that runs it now."""
+    """A unit of work for the pool. `thread` is the thread that is running it."""
 
     __slots__ = ("ended", "interrupted", "thread", "work")
 

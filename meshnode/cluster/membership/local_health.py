@@ -40,7 +40,7 @@ class LocalHealth:
 
     @property
     def slowness(self) -> int:
-        """The multiplier due to slow peers alone."""
+        """The part of the multiplier that is caused only by late responses from peers."""
         return self._needed
 
     @property
@@ -64,5 +64,5 @@ class LocalHealth:
         self._needed = max(1, min(self._limit, -(-_RTT_MULTIPLIER * needed // self._interval)))
 
     def record_failure(self, signs: int = 1) -> None:
-        """Raise the score by `signs` indications of a local fault."""
+        """Raise the score by `signs`, the number of indications that the fault is local."""
         self.score = min(self._limit - 1, self.score + signs)

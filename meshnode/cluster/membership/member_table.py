@@ -177,7 +177,7 @@ class MemberTable:
         return frozenset(at for at, (a, b) in enumerate(zip(mine, theirs, strict=True)) if a != b)
 
     def within(self, buckets: Iterable[int]) -> Iterator[MemberEntry]:
-        """The members that fall into these buckets."""
+        """Return the members in these buckets."""
         return chain.from_iterable(self._buckets[bucket] for bucket in frozenset(buckets) if bucket < BUCKETS)
 
     def _update_live(self, known: MemberEntry) -> None:

@@ -193,7 +193,7 @@ class MemberView:
         return hashlib.blake2b(" ".join(sorted(revoked)).encode(), digest_size=16).digest() if revoked else b""
 
     def revocation_entries(self, peer_digest: bytes | None) -> list[Entry]:
-        """The revocation list as entries of a state exchange, unless the peer's digest shows that it has the same.
+        """Return the revocation list as state exchange entries, unless the peer's digest matches ours.
 
         A revoked node may never have had a record here, so each entry carries a minimal, outdated one of this node.
         In every release `merge` ignores that and applies the claim, so nodes not yet upgraded receive the list too.

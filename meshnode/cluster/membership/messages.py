@@ -283,7 +283,7 @@ class DialBackRequest(msgspec.Struct, array_like=True, frozen=True, tag=24):
 
 
 class DialBackReport(msgspec.Struct, array_like=True, frozen=True, tag=25):
-    """The ports that accept no connection.
+    """The result of a dial-back check: the ports that accept no connection.
 
     moved: the sender has changed its advertised address. is_direct: this copy was sent to the address under test.
     """

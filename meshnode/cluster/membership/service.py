@@ -198,7 +198,7 @@ class Membership:
             self._rejecting, self._joining = joining.rejecting, None
 
     def invite(self, address: str) -> None:
-        """Invite whichever node is at an address into this mesh."""
+        """Send an invitation to join this mesh to the node at an address."""
         if not (me := self.me).outbound_only:
             invitation = JoinRequest(b"", me.node_id, me.name, self.mesh_id or "", inviter=me.address)
             self._transport.send(address, self._seal_join(invitation))

@@ -105,7 +105,7 @@ _LEAVE_ACKS_MIN = 3  # acks of a leave that suffice for it to spread
 
 
 class Swim:
-    """One member's view of the mesh. `me` is its own record; every method returns the effects to carry out."""
+    """One member's SWIM state machine. `me` is its own record; every method returns the effects to perform."""
 
     def __init__(
         self, me: Record, settings: Settings, rng: random.Random, authority: ClaimAuthority | None = None

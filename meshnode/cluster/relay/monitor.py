@@ -1,7 +1,8 @@
 """Decides how peers reach this node, directly or through a relay: at join, and again when the network changes.
 
 The node advertises an address once a member has dialled it (`reachability`). If the member can dial none, the node
-becomes outbound-only. While nobody responds it keeps its address, because an outage says nothing about it.
+becomes outbound-only. While nobody responds it keeps its address, because an outage does not show that the address is
+wrong.
 """
 
 from __future__ import annotations
@@ -98,7 +99,10 @@ class AddressMonitor:
         self._membership.reconnect(route.member)
 
     def correct_address(self, source: str) -> bool:
-        """Move to the interface that faces a joiner, unless a member uses the present one. Returns whether it moved."""
+        """Advertise the interface that routes to a joiner, unless a member uses the current address.
+
+        Returns whether the address changed.
+        """
         host = source_host(source)
         if not self._policy.may_move or self._witnesses("alive") or host is None or host == self.direct.host:
             return False
@@ -148,7 +152,7 @@ class AddressMonitor:
     # Following the network.
 
     async def run(self) -> None:
-        """Repeat the check when the route to the mesh changes or peers lose sight of this node, and now and then."""
+        """Repeat the check periodically, when the route to the mesh changes, and when peers cannot reach this node."""
         if self._policy.outbound_only:
             self._uplink.start()
             return
@@ -174,7 +178,7 @@ class AddressMonitor:
         return int(self._membership.statistics()["refuted"])
 
     def _route(self) -> tuple[bool, str | None]:
-        """Whether this machine still has its address, and the one it would use to reach the mesh."""
+        """Return whether this machine still has its address, and the address that now routes to the mesh."""
         if not self._policy.may_move:
             return True, None
         return is_own_ip(self.direct.host), self._routed_host()
@@ -208,7 +212,7 @@ class AddressMonitor:
                 await self._become_outbound_only(endpoint, reason or self._silence(endpoint))
 
     async def _consult(self, witnesses: Sequence[str]) -> str | None:
-        """Ask members to dial this node. Returns "" once one has, else why they cannot, or None if none responds."""
+        """Ask members to dial this node. Return "" on success, the reason on failure, or None if none responds."""
         reason = None
         for endpoint in dict.fromkeys(witnesses):
             host, verdict = await self._check(endpoint, self._membership.mesh_id or "", self._hosts(endpoint))
@@ -218,7 +222,10 @@ class AddressMonitor:
         return reason
 
     def _witnesses(self, state: str) -> list[str]:
-        """The addresses of reachable nodes in this state, in random order. Those on this machine prove nothing."""
+        """Return the addresses of dialable members in this state, shuffled.
+
+        Members on this machine are excluded, because they cannot show that other hosts can reach it.
+        """
         addresses = [
             member.address
             for member in self._membership.members()
@@ -231,7 +238,7 @@ class AddressMonitor:
     # Shared steps.
 
     def _hosts(self, *peers: str) -> list[str]:
-        """The hosts that this node might advertise: the present one, then the one with a route to these peers."""
+        """Return the hosts that this node could advertise: the current one, then the one that routes to these peers."""
         current = self.direct.host
         if not self._policy.may_move:
             return [current]
@@ -239,7 +246,7 @@ class AddressMonitor:
         return list(dict.fromkeys([*kept, *filter(None, [self._routed_host(*peers)])])) or [current]
 
     def _routed_host(self, *peers: str) -> str | None:
-        """The address from which this machine would reach the peers, the last seed, or else the internet."""
+        """Return the local address that routes to the peers, to the last seed, or else to the internet."""
         hosts = map(source_host, [*peers, self._last_seed, ANY_HOST])
         return next((host for host in hosts if host is not None and not is_loopback(host)), None)
 
@@ -249,7 +256,7 @@ class AddressMonitor:
         return f"{self._dial_back.gossip} {endpoint} does not respond to gossip"
 
     async def _check(self, endpoint: str, mesh_id: str, hosts: Sequence[str]) -> tuple[str, Verdict | None]:
-        """Return the first host that the member can dial, or else the first host with its verdict."""
+        """Return the first host that the member can dial and its verdict. If there is none, use the first host."""
         first: Verdict | None = None
         for host in hosts:
             direct = self.direct.at(host)

@@ -192,7 +192,7 @@ class RelayNetwork:
         return route is not None and (route.handle != DIRECT or self._uplink.is_active)
 
     def is_persistent(self, peer: str) -> bool:
-        """Whether one of this node and the peer is the other's relay."""
+        """Whether the peer is this node's relay, or this node is the peer's."""
         route = self.routes.route_to(peer)
         return peer == self._uplink.relay or (route is not None and route.member == self._node_id)
 

@@ -146,7 +146,7 @@ async def respond(connection: socket.socket, response: RelayResponse, envelope: 
 
 
 def describe_failure(error: OSError) -> str:
-    """Return a short reason."""
+    """Describe a connection error in a few words."""
     return os.strerror(error.errno).lower() if error.errno and error.errno > 0 else str(error) or "no response"
 
 

@@ -24,7 +24,7 @@ _NODE_ID = re.compile(rf"[0-9a-f]{{{2 * ID_BYTES}}}")
 
 
 class Route(NamedTuple):
-    """A reachable member or, with a `handle`, the outbound-only process that holds that session with it."""
+    """A destination: `member` itself or, with a `handle`, an outbound-only node that uses it as its relay."""
 
     member: str
     handle: bytes = DIRECT
@@ -35,7 +35,7 @@ class Route(NamedTuple):
         return f"{self.handle.hex()}.{self.member}{VIRTUAL_SUFFIX}"
 
     def encode(self) -> bytes:
-        """Return the ROUTE_BYTES of the wire format."""
+        """Encode the route in its wire format, which is ROUTE_BYTES long."""
         return bytes.fromhex(self.member) + self.handle
 
 
@@ -105,5 +105,5 @@ class RouteTable:
         return None if address is None or is_virtual(address) else address
 
     def address_of(self, route: Route) -> str:
-        """Return the address under which membership knows the end of a route."""
+        """Return the membership address of a route's destination."""
         return (self.dialable_address(route.member) if route.handle == DIRECT else None) or route.address

@@ -43,7 +43,7 @@ class _Attached(NamedTuple):
 
 
 class Relay:
-    """The relay of one node. Every reachable member also uses its own to reach outbound-only members.
+    """A node's relay server, which the node also uses itself to reach outbound-only members.
 
     receive(datagram, source): delivers to this node's membership. local_channels: the "host:port" at which this
     machine reaches each of the node's channels. `is_available` is False while the node is becoming outbound-only.

@@ -132,7 +132,7 @@ class Uplink:
         raise ConnectionError("; ".join(f"TCP {one}: {reasons[one]}" for one in candidates) or "no member is known")
 
     def _candidates(self) -> list[str]:
-        """The last relay, the seeds, then reachable members: live ones first, and laptops last among those."""
+        """Return the relays to try: the last one, the seeds, then dialable members (live first, laptops last)."""
         me = self._membership.me.node_id
         members = [
             member

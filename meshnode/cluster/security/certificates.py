@@ -41,7 +41,7 @@ class CertificateAuthority:
 
     @property
     def public_key(self) -> bytes:
-        """32 raw bytes; the `ca` line of a mesh key file."""
+        """The CA's public key as 32 raw bytes, as stored in the `ca` line of a mesh key file."""
         return self.key.public_key().public_bytes_raw()
 
     def certify(self, node_id: str, expires: int) -> bytes:
@@ -65,13 +65,13 @@ def read_certificate(certificate: bytes) -> Certificate | None:
 
 
 def is_certificate(decoded: Certificate, authority: bytes) -> bool:
-    """Whether the authority made this certificate."""
+    """Return whether the authority signed this certificate."""
     unsigned = msgspec.structs.replace(decoded, signature=b"")
     return verify(authority, decoded.signature, _ISSUED + msgspec.msgpack.encode(unsigned))
 
 
 def is_revocation(claim: Revoked, authority: bytes) -> bool:
-    """Whether the authority made this revocation."""
+    """Return whether the authority signed this revocation."""
     unsigned = msgspec.structs.replace(claim, signature=b"")
     return claim.incarnation == REVOKED and verify(authority, claim.signature, _REVOKED + encode(unsigned))
 

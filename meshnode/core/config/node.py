@@ -314,7 +314,7 @@ class _FileAndEnvironmentSource(PydanticBaseSettingsSource):
         return (given.value if given is not None else None), field_name, False
 
     def __call__(self) -> dict[str, Any]:
-        """All values."""
+        """Return the values of all settings from this source."""
         return {name: given.value for name, given in _base_values.get().items()}
 
 

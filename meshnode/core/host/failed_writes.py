@@ -57,7 +57,7 @@ class FailedWrites:
 
     @property
     def buffered_bytes(self) -> int:
-        """The memory that is held for retries."""
+        """The size of the data that is buffered for retries."""
         return sum(failure.buffered_bytes for failure in list(self._failures.values()))
 
     def reasons(self) -> dict[str, str]:
@@ -114,7 +114,7 @@ _current: ContextVar[FailedWrites | None] = ContextVar("failed_writes", default=
 
 
 def current() -> FailedWrites:
-    """The tracker of the node that runs the calling code."""
+    """Return the failed-write tracker of the node that runs the calling code."""
     return _current.get() or FailedWrites()
 
 

@@ -1,4 +1,4 @@
-"""Detects the signs that this host will not stay in the mesh: a battery, or a batch scheduler."""
+"""Detects whether this host is likely to leave the mesh: it runs on a battery, or in a batch job."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ class UnixSocketServer:
         self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     async def open(self) -> None:
-        """Listen."""
+        """Start listening on the socket."""
         self._server = await asyncio.start_unix_server(self._serve, self.path)
         os.chmod(self.path, 0o600)
 

@@ -151,7 +151,7 @@ def redacted_message(error: BaseException, limit: int = MESSAGE_CHARACTERS) -> s
 
 
 def secrets_of(environment: Mapping[str, str]) -> list[str]:
-    """The secrets in an environment: LM_KEY and the like, passwords in URLs, and the content of …_KEY_FILE."""
+    """Return the secrets in an environment: variables such as LM_KEY, URL passwords, and …_KEY_FILE contents."""
     found = [secret for name, value in environment.items() for secret in _in_variable(name, value.strip())]
     found += [read_secret(path) for path in secret_files_of(environment)]
     return [secret for secret in dict.fromkeys(found) if _is_long_enough(secret)]
@@ -212,12 +212,15 @@ def _is_secret_variable(name: str) -> bool:
 
 
 def _is_long_enough(secret: str) -> bool:
-    """Whether redacting a value leaves ordinary words and numbers alone: "hunter2" does, "ollama" does not."""
+    """Whether a secret is distinctive enough to redact without hiding ordinary words and numbers.
+
+    "hunter2" is, and "ollama" is not.
+    """
     return len(secret) >= 8 or (len(secret) >= 6 and not secret.isdigit() and any(map(str.isdigit, secret)))
 
 
 def _encodings(secret: str) -> set[str]:
-    """A secret as it appears in plain text, URLs, JSON and `repr`."""
+    """Return the forms of a secret in plain text, URLs, JSON and `repr`."""
     raw, in_json = secret.encode(errors="backslashreplace"), json.dumps(secret)[1:-1]
     in_urls = quote(raw), quote(raw, safe=""), quote_plus(raw)
     return {secret, *in_urls, in_json, in_json.replace("/", "\\/"), repr(secret)[1:-1]}

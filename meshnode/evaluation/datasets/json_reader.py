@@ -131,7 +131,7 @@ class _JsonValueReader:
                 return value
 
     def items(self) -> Iterator[dict[str, Any]]:
-        """The objects of the array that begins here."""
+        """Yield the objects of the array at the current position."""
         self._in_lines = False
         self._go_to(self._at + 1)
         while (char := self.peek()) != "]":

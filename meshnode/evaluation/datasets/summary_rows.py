@@ -44,7 +44,7 @@ def warn_of_summary_rows(rows: Iterable[dict[str, str]], name: str) -> Iterator[
 
 
 def _is_units(first: Mapping[str, str], others: list[dict[str, str]]) -> bool:
-    """Whether the row has a unit in a column where the others have none, and nothing like an example's text."""
+    """Whether a row lists units: it has one in a column where other rows do not, and no example text."""
     filled = {key: cell.strip() for key, cell in first.items() if cell.strip(" -")}
     numeric = {key for key in first if all(_number(row[key]) is not None for row in others)}
     units = {
@@ -64,7 +64,7 @@ def _has_label(row: Mapping[str, str]) -> bool:
 
 
 def _is_sum(row: Mapping[str, str], sums: Mapping[str, float]) -> bool:
-    """Whether the row has gaps, and otherwise only the sums of its columns."""
+    """Whether a row holds totals: some cells are empty, and the others are the sums of their columns."""
     filled = [key for key, cell in row.items() if cell.strip()]
     return 0 < len(filled) < len(row) and all(
         key in sums and math.isclose(_number(row[key]) or math.nan, sums[key]) for key in filled

@@ -85,7 +85,7 @@ def _examples(rows: Iterator[tuple[int, list[str]]]) -> Iterator[dict[str, str]]
 
 
 def _text_of(value: Any, number_format: str) -> str:
-    """Return a cell as it was typed. A format adds zeros or a percent sign, but never rounds."""
+    """Return a cell's text as entered. Its number format may add zeros or a percent sign, but never rounds."""
     if value is None:
         return ""
     if isinstance(value, bool):

@@ -65,11 +65,11 @@ class NodeTracker:
 
     @property
     def mode(self) -> Mode:
-        """Whether any other node took part."""
+        """Return whether the evaluation was local or distributed, that is, whether another node took part."""
         return "distributed" if any(node != self._me.node_id for node in self.names) else "local"
 
     def open(self) -> None:
-        """Find the first nodes; raises Unreachable or UnknownMethod if there are none to begin with."""
+        """Find the initial nodes. Raises Unreachable or UnknownMethod if there are none."""
         if self._distributed is not False:
             self._watch = self._mesh.watch()  # subscribe first, so that no change is missed
         others = [member for member in self._mesh.members() if member.node_id != self._me.node_id]

@@ -378,7 +378,9 @@ class Plan:
         return effects
 
     def _with_room(self) -> list[NodeCapacity]:
-        """Return the nodes that can take a task, exceeding their slots only while the queue could refill all slots.
+        """Return the nodes that can take a task.
+
+        A node may get more tasks than it has slots only while enough examples are queued to refill every slot.
 
         Near the end, a task queued on one node could miss a slot that is about to free up on another.
         """

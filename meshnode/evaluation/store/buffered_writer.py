@@ -95,7 +95,7 @@ class Autosave(RunWriter):
             return self._readable().load_finished(run_id, after=after, limit=limit)
 
     def close(self, *, rejected: bool = False) -> None:
-        """Prune old runs and close the store, once all is written. rejected: delete the run if it has no rows."""
+        """Prune old runs and close the store once all writes are done. rejected: delete the run if it has no rows."""
         with self._lock:
             if rejected and not self._has_rows:
                 self._write(lambda store: store.delete_run(self._run_id))

@@ -1,4 +1,4 @@
-"""The record types with which a detached run is written to, and copied between, run stores."""
+"""The record types for writing a detached run to a run store, and for copying it between stores."""
 
 from __future__ import annotations
 

@@ -152,14 +152,14 @@ class FileRuns(Runs):
         self._append(run_id, "finished.jsonl", new)
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
-        """Journalled rows with an index above `after`, ascending."""
+        """Return the stored rows with an index above `after`, in order."""
         with self._lock:
             entries = self._row_index(run_id)
             wanted = sorted(index for index in entries if index > after)[:limit]
             return self._read(run_id, [entries[index] for index in wanted])
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
-        """Every journalled row of a range without its outcome; see `Runs`."""
+        """Return the scores of a range of rows; see `Runs`."""
         with self._lock:
             entries = self._row_index(run_id)
             return [
@@ -169,7 +169,7 @@ class FileRuns(Runs):
             ]
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
-        """The journalled rows with these indexes, ascending."""
+        """Return the stored rows with these indexes, in order."""
         with self._lock:
             entries = self._row_index(run_id)
             return self._read(run_id, [entries[index] for index in sorted(set(indexes)) if index in entries])
@@ -254,7 +254,7 @@ class FileRuns(Runs):
 
 
 def _lines(file: Path, kind: type[T], start: int = 0) -> Iterator[tuple[int, int, T]]:
-    """(offset, offset of the next, record) of each whole line from `start` on."""
+    """Yield (offset, next offset, record) for each complete line from `start` on."""
     try:
         with file.open("rb") as opened:
             opened.seek(start)

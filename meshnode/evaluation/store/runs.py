@@ -44,7 +44,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Point(msgspec.Struct, frozen=True):
-    """One value of one metric."""
+    """One value of one metric in a run's history."""
 
     name: str
     value: float
@@ -111,19 +111,19 @@ class RunWriter(Protocol):
         ...
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
-        """Journalled rows with an index above `after`, ascending."""
+        """Return the stored rows with an index above `after`, in order."""
         ...
 
 
 class RunReader(Protocol):
-    """The part of `Runs` that reads one run, which other nodes also serve."""
+    """The read-only methods of `Runs` for a single run. Remote nodes implement them too."""
 
     def load_run(self, run_id: str) -> Run:
         """Load a run by id."""
         ...
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
-        """Journalled rows with an index above `after`, ascending."""
+        """Return the stored rows with an index above `after`, in order."""
         ...
 
     def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
@@ -180,7 +180,7 @@ class Runs(RunWriter, RunReader, Protocol):
 
 @contextmanager
 def runs_in_mesh(mesh_id: str) -> Iterator[None]:
-    """Mark the runs created in this context as made in a mesh, whose members may then read them."""
+    """Tag the runs created in this context with a mesh id, so that the members of that mesh may read them."""
     token = _current_mesh.set(mesh_id)
     try:
         yield

@@ -109,7 +109,7 @@ MIGRATIONS: list[Sequence[sa.schema.ExecutableDDLElement]] = [
 
 
 class SqlRuns(Runs):
-    """Runs in the database of an SQLAlchemy URL; "sqlite://" is one in memory."""
+    """A run store in the database at an SQLAlchemy URL; "sqlite://" is an in-memory database."""
 
     def __init__(
         self, url: str, *, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]] = MIGRATIONS
@@ -196,12 +196,12 @@ class SqlRuns(Runs):
         self._insert(run_id, insert, [{"run_id": run_id, **msgspec.structs.asdict(row)} for row in one_per_index(rows)])
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
-        """Journalled rows with an index above `after`, ascending."""
+        """Return the stored rows with an index above `after`, in order."""
         beyond = sa.and_(_finished.c.run_id == run_id, _finished.c.index > after)
         return _to_finished(self._read(run_id, _select_finished(beyond).limit(limit)))
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
-        """Every journalled row of a range without its outcome; see `Runs`."""
+        """Return the scores of a range of rows; see `Runs`."""
         table = _finished.c
         query = sa.select(table.index, table.digest, table.score, table.failed).order_by(table.index)
         query = query.where(table.run_id == run_id, table.index >= first, table.index <= last)
@@ -211,7 +211,7 @@ class SqlRuns(Runs):
         ]
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
-        """The journalled rows with these indexes, ascending."""
+        """Return the stored rows with these indexes, in order."""
         wanted = sorted(set(indexes))
         lists = [wanted[at : at + MAX_IN_VALUES] for at in range(0, len(wanted), MAX_IN_VALUES)]
         of_run = _finished.c.run_id == run_id

@@ -102,12 +102,12 @@ class SqlCopies(sql.SqlRuns):
         return Delta(rows=self.load_finished(run_id, after=after, limit=max(1, count)))
 
     def fences(self, run_id: str | None = None) -> dict[str, int]:
-        """Return the fence of one copy or of all, by run id."""
+        """Return the fencing token of one copy or of all, by run id."""
         query = sa.select(sql._fences) if run_id is None else sa.select(sql._fences).filter_by(run_id=run_id)
         return self._run(lambda connection: {row.run_id: row.fence for row in connection.execute(query)})
 
     def discard(self, run_id: str, fence: int) -> None:
-        """Delete this copy without a trace, unless it was written with a higher fence."""
+        """Delete this copy completely, unless it was written with a higher fencing token."""
 
         def discard(connection: Connection) -> None:
             stale = sql._fences.delete().where(sql._fences.c.run_id == run_id, sql._fences.c.fence <= fence)

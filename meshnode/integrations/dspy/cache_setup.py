@@ -70,7 +70,10 @@ class SharedCache:
         """Do nothing: `MeshCache` counts local hits."""
 
     def statistics(self) -> dict[str, int]:
-        """`hits_local` (this process' own cache), `hits_mesh`, `misses`, `puts`, values `unshared` and `refused`."""
+        """Return the counters `hits_local` (this process's cache), `hits_mesh`, `misses` and `puts`.
+
+        `unshared` and `refused` count the values that could not be sent or accepted.
+        """
         names = ["hits_local", "hits_mesh", "misses", "puts", "unshared", "refused"]
         return {name: self._cache.counts[name] for name in names}
 

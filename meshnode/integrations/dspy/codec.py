@@ -48,7 +48,7 @@ Signatures: TypeAlias = Callable[[Any], Any]
 
 
 class NotSerializable(Exception):
-    """A value is not serializable, so the call must run locally. placed: whether the message includes its path."""
+    """A value is not serializable, so the call must run locally. placed: the message includes the value's path."""
 
     def __init__(self, what: str, *, placed: bool = False) -> None:
         super().__init__(what)

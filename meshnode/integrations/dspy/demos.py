@@ -82,7 +82,7 @@ def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
 
 
 class BootstrappedProgram:
-    """A program that is bootstrapped when it is called.
+    """Wraps a program so that each call is one bootstrap attempt.
 
     `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps}`, or `{BOOTSTRAPPED: None}`.
     """

@@ -34,7 +34,7 @@ _FAILED = TaskError("Error", "the program or the metric raised; DSPy has logged 
 
 
 class EvaluationRecord:
-    """One call of `mesh.Evaluate`. `observer` collects the conditions of all its forwards."""
+    """Records one call of `mesh.Evaluate`. `observer` collects the conditions of all its program calls."""
 
     def __init__(self, program: Any, metric: Any, mesh_id: str, name: str | None) -> None:
         self.observer = TaskObserver(TaskOptions())

@@ -142,7 +142,7 @@ def _is_dspys(module: str) -> bool:
 
 
 def _try_encode(value: Any, classes: Classes) -> list[Any] | None:
-    """The value, serialized and redacted, in a list; None if it cannot be serialized."""
+    """Serialize and redact a value. Return it in a one-item list, or None if it cannot be serialized."""
     try:
         encoded = encode(dict(value) if isinstance(value, MappingProxyType) else value, classes)
     except NotSerializable:

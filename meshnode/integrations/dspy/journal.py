@@ -1,4 +1,4 @@
-"""Persists each finished forward, so that rerunning a script repeats no requests.
+"""Persists each finished `forward` call, so that rerunning a script repeats no requests.
 
 A forward is keyed by its state, inputs, model and settings, plus its occurrence number: an uncached model can respond
 differently to identical requests. A result is durable before the caller sees it. Exceptions are not stored, so failed
@@ -33,7 +33,7 @@ def key_of(example: bytes, state: bytes) -> bytes:
 
 
 class ForwardJournal:
-    """One run's forwards in a store of runs. Safe to use from many threads; `close` when done.
+    """Stores the `forward` calls of one run. Thread-safe; call `close` when done.
 
     Raises InvalidInput if the run is of another kind, StorageError if the store can't be used.
     """

@@ -27,7 +27,7 @@ from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 
 
 class MeshEvaluate(dspy.Evaluate):
-    """A `dspy.Evaluate`; `partial` is its last result, also if that evaluation was interrupted.
+    """A `dspy.Evaluate` that keeps its last result in `partial`, even if the evaluation was interrupted.
 
     With `mesh_id`, each evaluation is stored as a run of that mesh, under `name`. `run` is the last one's id.
     """
@@ -264,7 +264,7 @@ class MeshRandomSearch(dspy.BootstrapFewShotWithRandomSearch):
         self._mesh_slots = mesh_slots
 
     def compile(self, student: Any, *, restrict: Any = None, **options: Any) -> Any:
-        """The best candidate, with all of them in `candidate_programs`; see DSPy's."""
+        """Return the best candidate, with all candidates in its `candidate_programs`, as DSPy does."""
         seeds = [seed for seed in range(-3, self.num_candidate_sets) if restrict is None or seed in set(restrict)]
         if not seeds:
             return super().compile(student, restrict=restrict, **options)  # let DSPy report the error

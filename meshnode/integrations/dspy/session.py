@@ -86,7 +86,7 @@ class DspySession:
             log.warning(f"run {self.run!r} is incomplete, and its later calls failed: {self._journal.budget_error}")
 
     async def _set_limit(self, mesh: Mesh) -> AsyncExitStack:
-        """Commit the limit, and return the stack that removes it."""
+        """Set the run's budget, and return an exit stack that removes it."""
         stack, remaining = AsyncExitStack(), await remaining_budget(mesh, self.run, self._budget_usd)
         await stack.enter_async_context(within_budget(mesh, self.run, remaining))
         return stack
@@ -94,7 +94,7 @@ class DspySession:
 
 @contextmanager
 def _warning_of_direct_models() -> Iterator[None]:
-    """Warn at the end if DSPy's history shows requests that bypassed the mesh, and so the budget."""
+    """On exit, warn if DSPy's history shows requests that bypassed the mesh and its budget."""
     history = dspy.clients.base_lm.GLOBAL_HISTORY
     earlier = {entry.get("uuid") for entry in history}
     yield

@@ -279,13 +279,13 @@ class Recording:
         self._history: list[Any] = []
 
     def context(self, settings: Mapping[str, Any]) -> Any:
-        """DSPy's settings for the run."""
+        """Return the DSPy settings under which the run is recorded."""
         recording = {"usage_tracker": self._usage, "callbacks": _callbacks_with(self._failures), "mesh_recording": self}
         return dspy.context(**settings, trace=self.trace, **recording, **{SETTING: running_here.get()})
 
     @property
     def usage(self) -> list[tuple[str, dict[str, Any]]]:
-        """Each call's usage by its model's name."""
+        """Return the usage of each model call, by model name."""
         return [(lm, entry) for lm, entries in self._usage.usage_data.items() for entry in entries]
 
     def reply(self) -> dict[str, Any]:
@@ -389,7 +389,7 @@ def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]]
 
 
 def keeps_of(app: App, name: str) -> str:
-    """Return who keeps a program's attribute changes: "nothing", "caller" or "worker"."""
+    """Return where a program's attribute changes persist: "nothing", "caller" or "worker"."""
     return app.keeps.get(name, "nothing")
 
 

@@ -65,7 +65,7 @@ class Store:
         return entry.value
 
     def worth_s(self, key: bytes) -> float:
-        """Return the time it took to generate the key's value."""
+        """Return the time it took to generate the key's value, which each hit saves."""
         entry = self._entries.get(key)
         return DEFAULT_COST_S if entry is None else entry.worth_s
 

@@ -62,14 +62,14 @@ class ChatMessage(msgspec.Struct):
     content: str | list[TextPart] | None = None
 
     def plain(self) -> Message:
-        """The message with its parts joined."""
+        """Return the message with its content parts joined into one string."""
         if isinstance(self.content, list):
             return Message(self.role, "\n".join(part.text for part in self.content))
         return Message(self.role, self.content or "")
 
 
 class StreamOptions(msgspec.Struct):
-    """include_usage: send the usage in a last chunk."""
+    """The `stream_options` of a chat request. include_usage: send the usage in a final chunk."""
 
     include_usage: bool = False
 

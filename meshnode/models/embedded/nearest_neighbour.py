@@ -2,12 +2,12 @@
 
 It is not a language model. It knows nothing, generates nothing and cannot follow an instruction: it finds, among the
 solved examples that the prompt itself shows, the one that has most words in common with the question, and repeats its
-answer. Without demonstrations, or without a word in common with any, it says "unknown". It shares with a real model
-what an optimiser needs: more and better-chosen demonstrations raise its score.
+answer. Without demonstrations, or without a word in common with any, it says "unknown". It has the one property of a
+real model that an optimiser needs: more and better-chosen demonstrations raise its score.
 
 Nearest means: largest cosine between TF-IDF vectors over words and parts of identifiers, where
 tf = 1 + ln(count) and idf = 1 + ln((1 + N) / (1 + df)) over the N demonstrations of this prompt (Salton & Buckley 1988,
-with the smoothing scikit-learn uses). Ties go to the demonstration that stands first. The answer is a pure function of
+with the smoothing scikit-learn uses). Ties go to the earliest demonstration. The answer is a pure function of
 the prompt: same prompt, same answer, on every node.
 
 `embed` is of the same kind: a hashed bag of words (Weinberger et al. 2009), no knowledge of meaning.
@@ -51,7 +51,10 @@ def answer(messages: Sequence[Message]) -> str:
 
 
 def terms(text: str) -> list[str]:
-    """Words in lower case, in order; an identifier counts whole and by its parts: `read_JSONLine` gives four terms."""
+    """Split text into lowercase words, in order.
+
+    An identifier counts both whole and by its parts, so `read_JSONLine` gives four terms.
+    """
     found = []
     for word in _WORD.findall(text):
         found.append(word.lower())
@@ -77,7 +80,7 @@ class Index:
                 self._postings[term].append((position, weight / norm))
 
     def similarities(self, question: str) -> list[float]:
-        """The cosine between the question and each text, 0 to 1, in the texts' order."""
+        """Return the cosine similarity (0 to 1) of the question to each text, in order."""
         unseen = 1.0 + math.log(1 + self._size)
         weights = {
             term: (1.0 + math.log(n)) * self._idf.get(term, unseen) for term, n in Counter(terms(question)).items()
@@ -91,7 +94,10 @@ class Index:
 
 
 def embed(text: str, *, size: int = EMBEDDING_SIZE) -> list[float]:
-    """A unit vector of `size` floats, all zero if the text has no word: each term adds ±(1 + ln count) at its hash."""
+    """Hash the text into a unit vector of `size` floats, or zeros if it has no words.
+
+    Each term adds ±(1 + ln count) at the position given by its hash.
+    """
     vector = [0.0] * size
     for term, n in Counter(terms(text)).items():
         digest = int.from_bytes(hashlib.blake2b(term.encode(), digest_size=8).digest(), "big")

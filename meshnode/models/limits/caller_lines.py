@@ -1,4 +1,7 @@
-"""Lets each caller wait for quota with one request at a time, so that callers take turns at a limit they share."""
+"""Queues requests per caller, so that callers who share a limit take turns.
+
+Only the first request in each caller's queue competes for quota.
+"""
 
 from __future__ import annotations
 

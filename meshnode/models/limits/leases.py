@@ -77,11 +77,11 @@ class QuotaLease:
         return sum([part[1] for part in parts]) - self.owed
 
     def lasting(self, now_s: float) -> int:
-        """Like `left`, but without quota that may expire before another grant arrives."""
+        """Like `left`, but exclude quota that may expire before the next grant arrives."""
         return self.left(now_s) - sum([amount for until_s, amount in self._parts if until_s - now_s <= EARLY_S])
 
     def owe(self, now_s: float, amount: int) -> None:
-        """Charge usage beyond a reservation to the lease, or else to the next grant."""
+        """Charge usage that exceeded its reservation to the lease. Any remainder is debt against the next grant."""
         self.left(now_s)
         self.use(amount, is_typical=False)
         self.owed_s = now_s
@@ -91,7 +91,7 @@ class QuotaLease:
         return self._parts[-1][0] if self._parts else 0.0
 
     def use(self, amount: int, *, is_typical: bool = True) -> None:
-        """Consume quota and repay debt. is_typical: count it as demand to lease ahead for."""
+        """Consume quota and repay debt. is_typical: count the amount as demand when sizing the next lease."""
         self.used += amount * is_typical
         amount += self.owed
         self.owed = 0

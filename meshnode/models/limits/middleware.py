@@ -156,7 +156,10 @@ class _LimitedBackend:
             await self._limits.enter(admission.charge)
 
     def _reserve(self, admission: _Admission, budgets: Sequence[tuple[str, Rules]]) -> str | None:
-        """Size the budget reservation, or return the account that has no slot for a request without a known bound."""
+        """Size the budget reservation.
+
+        If the request's cost has no known bound and an account has no free slot for it, return that account instead.
+        """
         if not budgets:
             return None
         reservations, profile = self._reservations, admission.profile

@@ -55,7 +55,7 @@ class GetQuotaWaiters(Request[dict[str, int]], array_like=True, frozen=True):
 
 
 class Tickets(Request[None], array_like=True, frozen=True):
-    """Announces the sender's place in the queues for tokens, by account. See `turns`."""
+    """Announces the sender's position in each account's queue for tokens. See `turns`."""
 
     command: ClassVar[str] = "mesh.models.tickets"
     channel: ClassVar[ChannelName] = "coordination"

@@ -234,7 +234,7 @@ class Shares:
         return freed, refused
 
     def _unparked(self, now_s: float) -> dict[str, list[Charge]]:
-        """Park the queued charges that a limit has no room for, and return those ahead of them by account."""
+        """Park the queued charges that exceed a limit's remaining quota, and return those ahead by account."""
         self._collect_tickets(now_s)
         waiting: dict[str, list[Charge]] = {}
         blocked: set[str] = set()

@@ -30,7 +30,7 @@ class TicketQueue:
         return self._highest
 
     def announcement(self) -> dict[str, int] | None:
-        """Return the tickets to send to the other nodes, or None if there are none to renew or withdraw."""
+        """Return the tickets to send to other nodes, or None if no ticket needs renewing or withdrawing."""
         is_due, self._has_announced = self._has_announced or bool(self.own), bool(self.own)
         return dict(self.own) if is_due else None
 

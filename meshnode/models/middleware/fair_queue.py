@@ -102,7 +102,10 @@ class FairQueue(Generic[T]):
                 del self._user_turns[flow.user]
 
     def evict_for(self, flow: Flow) -> T | None:
-        """Make room for a flow's request: remove and return the newest of the longest flow, if that is much longer."""
+        """Make room for a flow's request by evicting the newest request of the longest flow, and return it.
+
+        Nothing is evicted unless that flow is much longer than this one.
+        """
         longest = max(self._waiting, key=lambda other: len(self._waiting[other]), default=flow)
         if len(self._waiting.get(longest, ())) <= len(self._waiting.get(flow, ())) + 1:
             return None

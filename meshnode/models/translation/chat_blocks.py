@@ -20,7 +20,10 @@ BlockKind: TypeAlias = Literal["reasoning", "text", "refusal", "call"]
 
 @dataclass
 class OutputBlock:
-    """A run of output. `fragments` hold its text, or a call's arguments. `state` is signed reasoning state."""
+    """One contiguous block of output.
+
+    `fragments` hold its text, or a tool call's arguments. `state` is signed reasoning state.
+    """
 
     kind: BlockKind
     index: int
@@ -111,7 +114,7 @@ class ChatBlocks:
         return self.blocks[-1]
 
     def steps(self, *, final: bool = False) -> Iterator[BlockStep]:
-        """Yield the steps that are ready and were not yielded before. final: no more chunks will arrive."""
+        """Yield the streaming steps that have become ready since the last call. final: no more chunks will arrive."""
         while self._current < len(self.blocks):
             block = self.blocks[self._current]
             if block.kind == "call":

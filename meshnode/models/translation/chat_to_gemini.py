@@ -95,7 +95,7 @@ def _function_calls(calls: list[dict[str, Any]], model: str) -> list[dict[str, A
 
 
 def _tool_results(messages: list[dict[str, Any]], calls: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return a turn with the results, which Gemini matches by name and position, and a turn with their media."""
+    """Convert tool results to one turn, plus a turn with their media. Gemini matches them by name and position."""
     positions = {call["id"]: at for at, call in enumerate(calls)}
     for unknown in {message["tool_call_id"] for message in messages} - positions.keys():
         raise InvalidInput(f"messages: the tool result {unknown!r} must follow the assistant message with its call")
@@ -149,7 +149,10 @@ def _config(body: Mapping[str, Any], model: str) -> dict[str, Any]:
 
 
 def _thinking_config(thinking: Mapping[str, Any], effort: str | None, model: str) -> dict[str, Any]:
-    """Gemini 2.5 takes a budget; later models also take a level. Pro models cannot stop thinking."""
+    """Build the thinking configuration for a Gemini model.
+
+    Gemini 2.5 takes a budget, and later models also take a level. Thinking cannot be disabled on Pro models.
+    """
     is_pro = "-pro" in model
     effort = "none" if thinking.get("type") == "disabled" else effort
     config: dict[str, Any] = {"includeThoughts": True} if (thinking or effort) and effort != "none" else {}

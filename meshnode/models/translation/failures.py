@@ -1,4 +1,4 @@
-"""Typed errors for bodies that cannot be translated."""
+"""Typed errors for request and response bodies that cannot be translated."""
 
 from __future__ import annotations
 

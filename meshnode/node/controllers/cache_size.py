@@ -19,7 +19,8 @@ MIN_LOST_S = 10.0  # minimum model time lost per window before growing
 class CacheSizeController:
     """Resizes the node's cache shard according to the time lost to evictions.
 
-    Facts: cumulative model seconds `SAVED` and `MISSED`, bytes `HELD`, and the recent fraction `LOST` to evictions.
+    Statistics: cumulative model seconds `SAVED` and `MISSED`, bytes `HELD`, and the recent fraction `LOST` to
+    evictions.
     """
 
     def __init__(self) -> None:
@@ -28,7 +29,7 @@ class CacheSizeController:
         self._half_empty_since: float | None = None
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
-        """See `Controller`."""
+        """Propose a cache size from the current statistics, if it should change."""
         if not {SAVED, MISSED, HELD} <= facts.keys():
             return UseConfiguredValue("cache statistics are unavailable")
         assert isinstance(value, int)

@@ -191,7 +191,7 @@ _CALLS_OF = _levels()
 
 
 def _power(known: dict[int, _LatencyEstimate], level: int) -> float:
-    """Return the logarithm of a level's power."""
+    """Return the logarithm of a level's power (throughput cubed / latency), which the search maximizes."""
     return THROUGHPUT * math.log(_calls_of(level)) - (THROUGHPUT + 1) * math.log(known[level].mean)
 
 

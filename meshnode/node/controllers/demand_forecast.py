@@ -51,7 +51,7 @@ class Score(msgspec.Struct, array_like=True):
 
     @property
     def lower_bound(self) -> float:
-        """The gain, less the part that chance could explain."""
+        """The candidate's error reduction, minus the part that could be random."""
         return self.gain - SIGNIFICANCE * math.sqrt(self.variance)
 
 

@@ -40,7 +40,7 @@ class ModelChoiceController:
         self._second_usd = second_usd
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
-        """See `Controller`."""
+        """Propose the best eligible model, if it is clearly better than the preferred one."""
         del now_s
         known = {model: facts.get(fact(self._name, model, "quality")) for model in self._models}
         eligible = [model for model in self._models if self._is_good(known[model])]

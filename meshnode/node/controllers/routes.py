@@ -46,7 +46,7 @@ class AdviceAction(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class AdviceRoutes:
-    """The endpoints of one node."""
+    """Handlers for /advice."""
 
     def __init__(self, node: ServedNode) -> None:
         self._node = node

@@ -23,8 +23,8 @@ THREADS, BUSY, WAITING, PACE = "workers.threads", "workers.busy", "workers.waiti
 class WorkerCountController:
     """Sizes the worker pool from its load and the demand forecast.
 
-    Facts: slots per worker (`THREADS`), running plus queued tasks (`BUSY`), queued tasks (`WAITING`), and tasks per
-    second while saturated (`PACE`).
+    Statistics: slots per worker (`THREADS`), running plus queued tasks (`BUSY`), queued tasks (`WAITING`), and tasks
+    per second while saturated (`PACE`).
     """
 
     def __init__(self, demand: DemandForecast | None = None) -> None:
@@ -34,7 +34,7 @@ class WorkerCountController:
         self._full_since: float | None = None
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
-        """See `Controller`."""
+        """Propose a number of workers from the current statistics, if it should change."""
         if BUSY not in facts or THREADS not in facts:
             return UseConfiguredValue("worker statistics are unavailable")
         assert isinstance(value, int)

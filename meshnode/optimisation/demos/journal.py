@@ -107,7 +107,7 @@ class SignedMessageLog:
 
 
 class RoundJournal:
-    """The rounds this node takes part in, on disk under `folder`; without one, nothing outlives the process."""
+    """Persists this node's open rounds under `folder`. Without a folder, nothing survives a restart."""
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
@@ -134,7 +134,7 @@ class RoundJournal:
             (self._folder / f"{round_id}.task").unlink(missing_ok=True)
 
     def unfinished(self) -> list[RoundSpec]:
-        """The rounds that a restart interrupted, with the time they have left."""
+        """Return the rounds that a restart interrupted, each with its remaining time."""
         found: list[RoundSpec] = []
         for path in _round_files(self._folder, ".task") if self._folder is not None else ():
             # A torn file means that the round never started.

@@ -36,7 +36,7 @@ BUSY_S = 0.05
 class CandidateRunner:
     """Runs the program for one round. `source` and `held_out` index the examples used for demos and for scoring.
 
-    advanced: called with (done, total) after each scoring run. seed: of the scoring runs.
+    advanced: called with (done, total) after each scoring run. seed: seeds the scoring runs.
     """
 
     def __init__(self, mesh: Mesh, task: RoundSpec) -> None:
@@ -50,7 +50,7 @@ class CandidateRunner:
         self.advanced: Callable[[int, int], None] = lambda _done, _of: None
 
     async def run(self, example: Mapping[str, Any], demos: Sequence[Any]) -> tuple[Mapping[str, Any] | None, float]:
-        """The prediction and its score; None and 0.0 if it failed."""
+        """Run the program, and return its prediction and score, or None and 0.0 if it failed."""
         state = {**self._base, "demos": list(demos)} if demos else self._base
         reply = await self._run_task(example, state, self._task.metric)
         if reply is None or reply.score is None:
@@ -118,7 +118,7 @@ class CandidateRunner:
         return tuple(to_fixed(estimates.of(position)) for position in range(len(merged)))
 
     def plan(self, candidates: int, shown: int) -> list[Stage]:
-        """Return the stages of scoring."""
+        """Return the successive halving stages for scoring the candidates."""
         return stages(candidates, shown, len(self.held_out), self._task.runs)
 
     def _attempts(self, share: Sequence[Mapping[str, Any]]) -> Callable[[Mapping[str, Any]], Any]:
@@ -149,7 +149,7 @@ class CandidateRunner:
     async def _run_task(
         self, example: Mapping[str, Any], state: Mapping[str, Any], metric: str | None
     ) -> TaskReply | None:
-        """The reply of one of this node's workers; None if the run failed."""
+        """Run a task on a local worker and return the reply, or None if the run failed."""
         async with self._gate:  # before anything is encoded: thousands may wait here
             data = to_common_json(state, str) if state else None
             message = RunTask(self._task.program, pack(dict(example)), data, metric, self._task.task_timeout_s)

@@ -18,7 +18,7 @@ from meshnode.optimisation.demos.trace import steps_of
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The demos that were chosen, the best first.
 
-    scores: that of each demo, 0 to 1. traces: for each demo the steps of the run it came from, none for a plain example
+    scores: each demo's score, 0 to 1. traces: for each demo the steps of the run it came from, none for a plain example
         (see `meshnode.optimisation.demos.trace`). proposers: for each demo the nodes that proposed it.
     digest: hex; equal on all nodes for one round.
     decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.

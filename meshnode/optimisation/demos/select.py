@@ -58,7 +58,10 @@ ROUND_TRIP_S = 1.0  # allowed for the round trip when delegating
 
 
 class Invited(msgspec.Struct, array_like=True, frozen=True):
-    """A node's 32-byte Ed25519 public key. The node id is its hash, which prevents impersonation."""
+    """The response to an `Invite`: the node's 32-byte Ed25519 public key.
+
+    The node id is the key's hash, which prevents impersonation.
+    """
 
     public_key: bytes
 
@@ -169,7 +172,7 @@ class Demos:
                 self._take_part(task)
 
     async def close(self) -> None:
-        """Stop taking part."""
+        """Stop participating in all rounds."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,7 +1,7 @@
-"""Spends a validator's scoring runs by successive halving (Karnin, Koren and Somekh, ICML 2013).
+"""Allocates a validator's scoring runs by successive halving (Karnin, Koren and Somekh, ICML 2013).
 
 Each stage has an equal share of the runs, and the better half of its candidates go on to the next. Stages differ in
-their examples and in the company that a candidate has, so only differences within a stage carry over.
+their examples and in the candidates that are shown together, so only differences within a stage carry over.
 
     45 candidates, k = 4, 15 held-out examples     stage 1: 45 candidates     2: 23     3: 12
 """
@@ -21,7 +21,7 @@ RUN_SHARE = 0.48  # of the runs that would score all candidates alike
 
 
 class Stage(NamedTuple):
-    """The number of candidates in a stage, and of its runs."""
+    """One stage of successive halving: its number of candidates and its number of runs."""
 
     candidates: int
     runs: int

@@ -64,7 +64,7 @@ class Built:
         self.is_changeless = _Copier(self).copy(self.program) is self.program
 
     def fresh(self) -> Any:
-        """A copy for one call."""
+        """Return an isolated copy of the program for one call."""
         return self.program if self.is_changeless else _Copier(self).copy(self.program)
 
     def variant(self, change: Callable[[Any], None], *parts: type) -> Built:
@@ -285,7 +285,7 @@ def _copier_for(kind: Any, package: str) -> Callable[[_Copier, Any], Any] | None
 
 @functools.cache
 def slots_of(kind: Any) -> list[Any]:
-    """The descriptors of a class' slots, its bases' as well."""
+    """Return the slot descriptors of a class and its bases."""
     slots = (slot for base in kind.__mro__ for slot in vars(base).values())
     return [slot for slot in slots if isinstance(slot, types.MemberDescriptorType)]
 

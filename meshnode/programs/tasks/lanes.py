@@ -11,7 +11,7 @@ _SEPARATOR = "@"
 
 
 def lane_suffix(lane: int | None) -> str:
-    """Return the end of the mark of a task in this lane."""
+    """Return the suffix that encodes a lane in a task's mark (the tag on its model requests)."""
     return "" if lane is None else f"{_SEPARATOR}{lane}"
 
 

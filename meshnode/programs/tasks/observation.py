@@ -1,4 +1,4 @@
-"""An evaluation's options for one task, and the observer of what the task used: variables, models and settings."""
+"""An evaluation's options for one task, and a recorder of the variables, models and settings that the task used."""
 
 from __future__ import annotations
 
@@ -39,12 +39,15 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
 
 
 def fact(kind: str, name: str, value: Any) -> Fact:
-    """Build a fact from any value."""
+    """Build a `Fact`, the record of one condition that a task used, from any value."""
     return kind, name, to_common_json(value, repr, order="sorted").decode()
 
 
 class TaskObserver:
-    """Collects the facts of one task, from any of its threads. truncated: its responses that hit the token limit."""
+    """Collects the conditions that one task used. Thread-safe.
+
+    truncated: the task's responses that hit the token limit.
+    """
 
     def __init__(self, options: TaskOptions) -> None:
         self.model = options.model
@@ -57,7 +60,7 @@ class TaskObserver:
         return self  # DSPy copies its settings for its threads
 
     def add(self, *facts: Fact) -> None:
-        """Record facts."""
+        """Record conditions that the task used."""
         if len(self.facts) < MAX_FACTS:
             self.facts.update(dict.fromkeys(facts))
 
@@ -73,7 +76,10 @@ class TaskObserver:
             self.truncated += 1
 
     def start_scoring(self) -> None:
-        """Mark the end of the program. A judge keeps its own model, and its responses are not answers."""
+        """Mark the start of scoring.
+
+        Later requests come from a judge metric: their model is not overridden, and their responses are not answers.
+        """
         self.model, self._is_scoring = "", True
 
 
@@ -114,7 +120,7 @@ uncached_runs: Counter[str] = Counter()
 
 @contextmanager
 def applying_cache_option(run_id: str, options: TaskOptions | None) -> Iterator[None]:
-    """List a run in `uncached_runs` during one of its tasks, if its options ask for that."""
+    """Add the run to `uncached_runs` for the duration of a task, if its options disable the cache."""
     if options is None or options.cache:
         yield
         return

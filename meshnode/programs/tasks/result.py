@@ -28,7 +28,10 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Scores(msgspec.Struct, array_like=True, frozen=True):
-    """What the metrics returned besides one score. values: all scores by name. errors: of further metrics, by name."""
+    """The metrics' results besides the main score.
+
+    values: all scores by name. errors: the errors of secondary metrics, by name.
+    """
 
     values: dict[str, float] = {}
     feedback: str = ""
@@ -36,7 +39,10 @@ class Scores(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Observed(msgspec.Struct, array_like=True, frozen=True):
-    """What a task used. truncated: a response hit its token limit. files: the digest of the pushed app, if any."""
+    """The conditions that a task used.
+
+    truncated: a response hit its token limit. files: the digest of the pushed app, if any.
+    """
 
     facts: tuple[Fact, ...] = ()
     truncated: bool = False

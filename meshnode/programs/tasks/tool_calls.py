@@ -28,7 +28,7 @@ ROUND_TRIP_S = 2.0  # round-trip allowance on top of the tool's timeout
 
 
 class ToolReply(msgspec.Struct, array_like=True, frozen=True):
-    """A tool's value, packed."""
+    """The serialized return value of a tool."""
 
     value: bytes
 
@@ -56,7 +56,7 @@ async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *
 
 
 async def retry_until_known(mesh: Mesh, node_id: str, send: Callable[[], Awaitable[T]]) -> T:
-    """Send a request back to a node, retrying once if it joined so recently that gossip had not announced it."""
+    """Send a request to the node that started a run, retrying once if gossip has not announced it yet."""
     try:
         return await send()
     except Unreachable:

@@ -72,7 +72,7 @@ class _SingleNodeMesh:
 
 
 class _Outdated(Exception):
-    """The writes belong to a history that this copy has abandoned."""
+    """Raised for writes that were made against a log history that this copy has since discarded."""
 
 
 class LogState:
@@ -108,7 +108,7 @@ class LogState:
         return self._log.name
 
     def follow(self) -> None:
-        """Keep the copy up to date from now on."""
+        """Start keeping the local copy up to date."""
         if not self._is_following and not self._is_closed:
             self._is_following = True
             self.freshness.start_grace_period()
@@ -183,7 +183,10 @@ class LogState:
     # Backend requests, serialized so that this copy has a single position.
 
     def _next_read(self) -> asyncio.Task[bool]:
-        """Return the next unsent read. The task returns whether it succeeded, and raises non-retryable errors."""
+        """Return the task of the next backend read that has not been sent yet.
+
+        The task returns whether the read succeeded, and raises non-retryable errors.
+        """
         if self._reading is None:
             self._reading = asyncio.get_running_loop().create_task(self._read())
             self._reads.add(self._reading)

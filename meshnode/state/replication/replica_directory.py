@@ -105,7 +105,7 @@ class ReplicaDirectory:
             self._diagnosis.remember(replicas.voters + replicas.learners)
 
     def missing_voters(self) -> str | None:
-        """Say which nodes a leaderless mesh waits for; None if a majority of the voters is alive."""
+        """Name the voters that a leaderless mesh is waiting for, or return None if a majority is alive."""
         return self._diagnosis.explain(self.replicas.voters)
 
     def _avoided_until(self, node: str, now: float) -> float:

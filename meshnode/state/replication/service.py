@@ -192,7 +192,7 @@ class Replication:
         self.follow()
 
     def follow(self) -> None:
-        """Keep the machine up to date from now on; cheap to repeat."""
+        """Start keeping the state machine up to date. Repeated calls are cheap."""
         if self._follower is None:
             self._follower = FeedFollower(
                 self._mesh,

@@ -41,7 +41,7 @@ def rank(member: Member) -> int | None:
 
 
 def best_rank(ranks: Iterable[int | None]) -> int:
-    """Return the rank that a node needs in order to vote, given the ranks of the available replicas."""
+    """Return the worst rank that a node may have and still vote, given the ranks of the available replicas."""
     return min((one for one in ranks if one is not None and one != NEVER), default=NEVER - 1)
 
 

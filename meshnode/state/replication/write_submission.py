@@ -254,7 +254,7 @@ class WriteSubmitter(Generic[C, T]):
 
     @property
     def _batch_size(self) -> int:
-        """Return a fraction of the writer count, including writers just answered, which will probably write again."""
+        """Return the batch size: a fraction of all writers, counting those just answered, who will likely return."""
         return min(BATCH, max(MIN_BATCH, -(-max(len(self._open.items), self._recent_pending) // PARTS)))
 
     def _take(self, client: WriteSession) -> list[PendingEntry]:

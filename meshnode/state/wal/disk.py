@@ -65,7 +65,7 @@ class Disk(Protocol):
         ...
 
     def open(self, path: Path) -> File:
-        """Open a file that exists for writing."""
+        """Open an existing file for writing."""
         ...
 
     def rename(self, source: Path, target: Path) -> None:
@@ -82,19 +82,19 @@ class Disk(Protocol):
 
 
 class OsFile:
-    """A file of the operating system."""
+    """Implements `File` on an operating system file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write all of `data`: a short write is continued until it is done or fails."""
+        """Write all of `data`, continuing after short writes."""
         written = os.pwrite(self._descriptor, data, offset)
         while written < len(data):  # a full disk or a limit shows as a short write first, then as an error
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def write_durably(self, data: bytes, offset: int) -> None:
-        """Write and sync, in one system call where there is one."""
+        """Write and sync, in a single system call if the platform supports that."""
         if _DSYNC is None:
             self.write(data, offset)
             self.sync()
@@ -104,7 +104,7 @@ class OsFile:
             written += os.pwritev(self._descriptor, [memoryview(data)[written:]], offset + written, _DSYNC)
 
     def sync(self) -> None:
-        """fdatasync, which also covers a changed size; a full sync where there is no such call, as on macOS."""
+        """Flush the data and file size with fdatasync, or with a full sync where that is missing, as on macOS."""
         getattr(os, "fdatasync", sync_file)(self._descriptor)
 
     def truncate(self, size: int) -> None:

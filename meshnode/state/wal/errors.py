@@ -91,5 +91,5 @@ def failed(path: Path, error: OSError) -> WriteFailed:
 
 
 def unusable(path: Path, error: OSError) -> DirectoryUnusable:
-    """The typed error for a directory or file that can't be used at all."""
+    """Convert the OSError for an unusable directory or file to a storage error."""
     return DirectoryUnusable(f"{path}: can't be used as a data directory ({error.strerror or error})")

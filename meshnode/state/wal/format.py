@@ -168,7 +168,7 @@ encode_batch: Callable[[Batch], bytes] = _encoder.encode
 
 
 def decode_batch(payload: bytes) -> Batch:
-    """Reverse of encode_batch; raises Damage."""
+    """Decode the result of `encode_batch`. Raises Damage."""
     try:
         return _batch_decoder.decode(payload)
     except msgspec.DecodeError as error:
@@ -181,7 +181,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(payload: bytes) -> SegmentHeader:
-    """Reverse of encode_segment_header; raises Damage."""
+    """Decode the result of `encode_segment_header`. Raises Damage."""
     try:
         return _segment_decoder.decode(payload)
     except msgspec.DecodeError as error:

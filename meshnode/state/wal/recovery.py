@@ -246,7 +246,7 @@ def _check_header(state: RecoveredLog, path: Path, header: SegmentHeader, owner:
 
 
 def check_owner(path: Path, found: tuple[str, str], owner: tuple[str, str]) -> None:
-    """Raise ForeignDirectory unless (mesh id, node id) found in a file are ours."""
+    """Raise ForeignDirectory unless the (mesh id, node id) pair in a file matches this node's."""
     if found[0] != owner[0]:
         raise ForeignDirectory(
             f"{path.parent}: belongs to mesh {found[0]!r}, this node is in mesh {owner[0]!r}; choose another directory"

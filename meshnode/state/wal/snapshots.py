@@ -294,7 +294,7 @@ def _name(description: Description) -> tuple[int, int]:
 
 
 def _frame(disk: Disk, path: Path, offset: int, size: int, sequence: int, kind: int | None) -> Frame:
-    """One frame, read and verified; `end` counts from `offset`."""
+    """Read and verify one frame. Its `end` is relative to `offset`."""
     try:
         frame = read_frame(disk.read_part(path, offset, size), 0, sequence)
     except OSError as error:

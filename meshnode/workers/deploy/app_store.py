@@ -56,7 +56,7 @@ class Deployment(msgspec.Struct, frozen=True):
 
 
 class AppStoreState(msgspec.Struct, frozen=True):
-    """The current deployment and the rollback target. None stands for what the host runs without a push."""
+    """The current deployment and the rollback target. None means the host's own app, or no app."""
 
     current: Deployment | None = None
     previous: Deployment | None = None
@@ -153,7 +153,7 @@ class AppStore:
         self.state = state
 
     def prune(self, in_use: Collection[Path] = ()) -> None:
-        """Remove all pushed apps but the current one, the one before, and those in use."""
+        """Remove all pushed apps except the current one, the previous one, and those in use."""
         known = {one.folder for one in (self.state.current, self.state.previous) if one is not None}
         known |= {path.name for path in in_use}
         with contextlib.suppress(OSError):

@@ -21,7 +21,10 @@ _DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|com[\d¹²³]|lpt[\d¹�
 
 
 class File(msgspec.Struct, array_like=True, frozen=True):
-    """One file. path: within the folder, parts joined by "/". digest: SHA-256. data: None where the host has it."""
+    """One file of a pushed app.
+
+    path: relative to the folder, with "/" separators. digest: SHA-256. data: None if the host already has the file.
+    """
 
     path: str
     size: int

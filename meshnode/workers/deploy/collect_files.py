@@ -148,7 +148,7 @@ class _IgnoreRules:
         return False
 
     def _git(self, path: str) -> Iterator[tuple[GitIgnoreSpec | None, str]]:
-        """Each .gitignore above the path, the nearest first, with the path as seen from there."""
+        """Yield each .gitignore that applies to a path, nearest first, with the path relative to it."""
         whole = self._root / path
         for above in whole.parents:
             if above not in self._gits:

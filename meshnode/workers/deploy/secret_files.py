@@ -1,4 +1,4 @@
-"""Detects files that hold secrets whatever they are called, so that `app push` does not send them."""
+"""Detects files that hold secrets, regardless of their names, so that `app push` does not send them."""
 
 from __future__ import annotations
 

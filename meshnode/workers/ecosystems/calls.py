@@ -344,7 +344,7 @@ def _wanted(role: Role) -> str:
 
 
 def _observed_in(records: Iterable[RoleRun]) -> Observed | None:
-    """Merge what all role runs of a call used."""
+    """Merge the conditions that all role runs of a call used."""
     if not (parts := [one.observed for one in records if one.observed is not None]):
         return None
     facts = tuple(dict.fromkeys(fact for part in parts for fact in part.facts))
