@@ -60,7 +60,7 @@ async def measure(addresses: list[str], rounds: int) -> int:
         calls["ok"], began = 0, time.perf_counter()
         for number in range(1, rounds + 1):
             for field, path, body in (
-                ("promotion", "programs/qa/promote", {"state": {"round": number, "demos": DEMOS}}),
+                ("promotion", "programs/qa/promote", {"state": {"number": number, "demos": DEMOS}}),
                 ("variable", "variables/round", {"op": "set", "value": str(number)}),
             ):
                 sent = time.perf_counter()

@@ -16,6 +16,6 @@ def qa() -> Callable[..., dict[str, int]]:
     """Return the round that the state and the variable each name."""
 
     def run(_inputs: Mapping[str, Any], session: Any, state: Mapping[str, Any] | None = None) -> dict[str, int]:
-        return {"promotion": (state or {}).get("round", 0), "variable": session.variables["round"]}
+        return {"promotion": (state or {}).get("number", 0), "variable": session.variables["round"]}
 
     return run
