@@ -179,6 +179,11 @@ class KeptRun:
                 found.add(to_row(row, 0, with_prediction=False).facts or ())
         return found.describe()
 
+    @property
+    def mixed(self) -> list[str]:
+        """The conditions that changed during the run."""
+        return list((self.run.summary or {}).get("mixed") or conditions.mixed(self.conditions))
+
     def scores(self, *, trial: int = 0) -> list[Scored]:
         """Return each row's index, score and failure flag, by index. `trial` selects an optimisation's trial."""
         first = trial * SPAN
@@ -262,7 +267,7 @@ class KeptRun:
             compare(self.scores(), later.scores(), unscored=unscored),
             apart=apart,
             conditions=conditions.differences(self.conditions, later.conditions),
-            mixed=(conditions.mixed(self.conditions), conditions.mixed(later.conditions)),
+            mixed=(self.mixed, later.mixed),
         )
 
     def rescore(

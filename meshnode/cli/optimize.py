@@ -90,6 +90,7 @@ Examples = Iterable[Mapping[str, Any]]
     default=5,
     help="Save a checkpoint every N candidates [5].",
 )
+@click.option("--pin-variables", is_flag=True, help="Keep the shared variables as they are at the start.")
 @click.option("--resume", "run", metavar="RUN", help="Resume a run, skipping completed work.")
 @click.option("--out", metavar="STATE.json", type=FILE, help="Write the best state to this file.")
 @detach_options
@@ -134,8 +135,6 @@ def optimize(
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     if (budget_usd := settings["budget_usd"]) is not None and not 0 < budget_usd < float("inf"):
         raise click.BadParameter(f"expected dollars above 0, got {budget_usd}", param_hint="--budget-usd")
-    if name is not None and not detach:
-        raise click.BadParameter("names a detached optimisation; add --detach", param_hint="--name")
     check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url})
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None
@@ -155,7 +154,7 @@ def optimize(
         with found.in_use():
             submit_detached(program, found.examples, given, name=name, node=node, config=client, as_json=as_json)
         return
-    settings["runs"] = url or default_url()
+    settings |= {"runs": url or default_url(), "name": name}
     config = _config(app, seed, key_file, node)
     inputs = [*found.paths, *(training.paths if training else ())]
     check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])

@@ -15,6 +15,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, and print the result."""
     from meshnode.cli.output_files import write_result
     from meshnode.cli.run_rows import format_spend
+    from meshnode.evaluation.conditions import measurement_warnings
 
     if out is not None:
         write_result(out, json.dumps(result["state"], ensure_ascii=False, indent=2) + "\n")
@@ -23,6 +24,8 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         print_status(
             f"the budget was used up after {len(result['trials'])} trials, and the best of them is kept; {hint}"
         )
+    for warning in measurement_warnings(result):
+        print_status(f"warning: {warning}")
     if as_json:
         print_json(result)
         return

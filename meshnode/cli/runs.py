@@ -268,9 +268,9 @@ def _print(
             "state": run_status(run),
             "began": _when(run.created),
             **settings,
-            **({"variables": "pinned"} if PINNED in run.settings else {}),
+            **({"pinned": "variables"} if PINNED in run.settings else {}),
             **{label: brief(text) for label, text in labelled(conditions or {}).items()},
-            **({"mixed": "; ".join(changes)} if (changes := mixed(conditions or {})) else {}),
+            **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
             **shown,
             **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }

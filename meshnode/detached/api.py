@@ -91,7 +91,10 @@ class DetachedRuns:
                 return self._handle(record.run_id)
         await self._mesh.state.synced()
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
-        raise InvalidInput(f"this mesh has no detached run {run!r}; the newest: {newest}")
+        raise InvalidInput(
+            f"this mesh has no detached run {run!r}; the newest: {newest}; to continue an attached run or retry its "
+            "failed rows, repeat its command with --resume RUN"
+        )
 
     async def list(self) -> Sequence[RunStatus]:
         """Return the status of every detached run, newest first. Raises NoLeader if they are unknown."""

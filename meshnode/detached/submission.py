@@ -40,7 +40,18 @@ from meshnode.optimisation.state_precheck import BuildOnly
 
 BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
 ABORT_S = 10.0
-_ATTACHED_ONLY = ("run", "runs", "keep", "keep_results", "on_row", "on_progress", "on_run", "local", "retry_failed")
+_ATTACHED_ONLY = (
+    "run",
+    "runs",
+    "keep",
+    "keep_results",
+    "on_row",
+    "on_progress",
+    "on_run",
+    "local",
+    "retry_failed",
+    "pins",
+)
 
 
 class _Validated(InvalidInput):
@@ -193,8 +204,7 @@ async def _portable(kind: str, program: str, given: Mapping[str, Any]) -> dict[s
     if options.get("distributed") is False:
         raise InvalidInput("a detached run can move between nodes, so distributed cannot be false; leave it out")
     options.pop("total", None)
-    if kind == EVALUATION:
-        options["pin_variables"] = True
+    options["pin_variables"] = True
     if "state" in options:
         options["state"] = state_as_json(options["state"])
     if "base" in options:

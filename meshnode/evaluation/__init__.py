@@ -4,6 +4,8 @@
     dataset, datasets  read examples lazily
     scheduler          assigns examples to nodes, with retries and hedging
     scoring, metrics   turn replies into scored rows: exact, contains, f1, semantic or a custom metric
+    conditions         record what a run measured; `pinning` fixes it
+    rescoring          scores a stored run again
     row_aggregator     orders rows and tracks progress
     results            the result types
     journal, store     persist finished rows for resuming

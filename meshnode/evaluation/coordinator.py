@@ -138,6 +138,7 @@ async def evaluate(
         await require_model(mesh, settings.model)
     pinned = await pins.variables() if pins and settings.pin_variables and run is None else None
     given = {NAME: settings.name, "model": settings.model, "limit": settings.limit, PINNED: pinned}
+    given["cache"] = None if settings.cache else False
     if pins and state is None and run is None and not settings.predictions:
         promotion = await pins.promotion(program)
         state, given[PROMOTION] = promotion.state, promotion.version or None
@@ -155,9 +156,12 @@ async def evaluate(
         run_id = uuid4().hex if journal is None else journal.run_id
         settings = replace_in(settings, run_id=run_id, state=state, pinned=pinned)
         await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget))
-        return await Evaluation(
+        result = await Evaluation(
             mesh, program, examples, settings, local=local, on_progress=on_progress, on_row=on_row, run=journal
         ).run()
+    for warning in measurement_warnings(result.summary()):
+        log.warning(warning)
+    return result
 
 
 @dataclass(slots=True)
@@ -275,8 +279,6 @@ class Evaluation:
         result = self.result()
         for name, why in result.unable.items():
             log.warning(f"{name} can't run {self._program!r}, and got no work: {why}")
-        for warning in measurement_warnings(result.summary()):
-            log.warning(warning)
         if save_error := getattr(self._journal, "save_error", None):
             return replace_in(result, run=None, save_error=save_error)
         return result

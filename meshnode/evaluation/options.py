@@ -124,7 +124,9 @@ OPTIMIZE: Mapping[str, _Rule] = {
     "instructions": _Rule(_are_texts, "a list of strings"),
     "max_demos": _INTEGER,
     "on_run": _FUNCTION,
+    "name": _NAME.or_none(),
     "parallel": _INTEGER.or_none(),
+    "pin_variables": _FLAG,
     "rate": _NUMBER.or_none(),
     "threshold": _NUMBER,
 }

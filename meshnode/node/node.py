@@ -461,10 +461,10 @@ class Node:
         check_options(OPTIMIZE, {"keep": keep, **options})
         if wanted := by_name(variables):
             await self.variables.state.synced()
-        given = domains(wanted, self._described())
+        given, pins = domains(wanted, self._described()), Pins(self.mesh, self.variables)
         options = {"task_timeout_s": self._task_timeout(program), **options}
         with within(self.spans, f"optimize {program}"), self._failed_writes.active(), runs_in_mesh(self.mesh_id):
-            return await optimize(self.mesh, program, examples, variables=given, keep=keep, **options)
+            return await optimize(self.mesh, program, examples, variables=given, keep=keep, pins=pins, **options)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh, each step a span; see `meshnode.pipelines`."""

@@ -20,9 +20,11 @@ import msgspec
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.journal import SPAN, Journal, RunJournal, user_at_host
-from meshnode.evaluation.results import EvaluationResult
+from meshnode.evaluation.pinning import PINNED
+from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
 from meshnode.evaluation.store.runs import Run, RunReader, Runs, RunWriter, State, resolve_run
+from meshnode.evaluation.stored_row import to_row
 from meshnode.optimisation.search_space import Trial, best_of
 
 KIND = "optimisation"
@@ -39,6 +41,7 @@ class History:
     ) -> None:
         self.run_id = run.run_id
         self.known = known
+        self.pinned: Mapping[str, Any] | None = run.settings.get(PINNED)
         self._runs = runs
         self._run = run
         self._every = every
@@ -57,13 +60,29 @@ class History:
         """Return the journal for a trial's rows."""
         return RunJournal(self._runs, self._run, first=number * SPAN, end=leave_run_open)
 
+    async def rows_with_conditions(self, number: int) -> list[Row]:
+        """Return a stored trial's first row, and the others that record conditions."""
+
+        def read() -> list[Row]:
+            found: list[Row] = []
+            first, after = number * SPAN, number * SPAN - 1
+            while page := [
+                one for one in self._runs.load_finished(self.run_id, after=after) if one.index < first + SPAN
+            ]:
+                rows = (to_row(one, first, with_prediction=False) for one in page)
+                found += [row for row in rows if row.facts or not row.index]
+                after = page[-1].index
+            return found
+
+        return await asyncio.get_running_loop().run_in_executor(self._thread, read)
+
     async def add(self, trial: Trial, done: Sequence[Trial]) -> None:
         """Record a finished trial. `done` lists all finished trials, including this one."""
         await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._add, trial, list(done)))
 
-    async def end(self, state: State, done: Sequence[Trial]) -> None:
+    async def end(self, state: State, done: Sequence[Trial], mixed: Sequence[str] = ()) -> None:
         """Checkpoint the finished trials and record the run's final state."""
-        await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._end, state, list(done)))
+        await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._end, state, list(done), mixed))
         self._thread.shutdown(wait=False)
 
     def _add(self, trial: Trial, done: list[Trial]) -> None:
@@ -80,7 +99,7 @@ class History:
         self._runs.checkpoint(self.run_id, len(done), _encode(done))
         self._checkpointed = len(done)
 
-    def _end(self, state: State, done: list[Trial]) -> None:
+    def _end(self, state: State, done: list[Trial], mixed: Sequence[str]) -> None:
         self._heartbeat.end()
         if len(done) > self._checkpointed:
             self._checkpoint(done)
@@ -90,6 +109,7 @@ class History:
             base = next(trial.score for trial in done if trial.number == 0)
             summary = {"score": best.score, "base_score": base, "best": best.number, "trials": len(done)}
             summary["state"] = best.candidate.state
+            summary |= {"mixed": list(mixed)} if mixed else {}
         self._runs.end_run(self.run_id, state, summary)
 
 

@@ -22,15 +22,17 @@ from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.budget import account_of_run, budget_limit, within_budget
+from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.evaluation.state_loading import state_as_object
-from meshnode.evaluation.store.runs import Runs
+from meshnode.evaluation.store.runs import NAME, Runs
 from meshnode.mesh import Mesh
 from meshnode.optimisation import registry
 from meshnode.optimisation.autosave import open_history
@@ -60,6 +62,7 @@ class Plan:
     threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
     seed: seeds all random choices.
     options: passed to the strategy.
+    name, pin_variables: as for an evaluation.
     """
 
     strategy: str = "random"
@@ -75,6 +78,8 @@ class Plan:
     tags: Mapping[str, str] = field(default_factory=dict)
     task_timeout_s: float = 120.0
     checkpoint_every: int = 5
+    name: str | None = None
+    pin_variables: bool = False
     wait_out_outages: bool = False
 
 
@@ -93,6 +98,7 @@ async def optimize(
     run: str | None = None,
     runs: Runs | str | None = None,
     keep: bool = False,
+    pins: Pins | None = None,
     **settings: Any,
 ) -> OptimisationResult:
     """Search for the program state with the best score. `settings` are the fields of `Plan`.
@@ -107,6 +113,7 @@ async def optimize(
     run: the id of a run to resume with the same settings. Finished work survives cancellation and is not repeated.
     keep: autosave to the user's default store if neither `run` nor `runs` is given.
     on_run: called with the id of a saved run before it starts.
+    pins: the source of pinned variables.
 
     Raises InvalidInput (nothing to vary, bad data, unknown strategy), MeshError if every example fails because of a
     missing key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
@@ -142,10 +149,17 @@ async def optimize(
         raise InvalidInput("nothing to optimise: allow demos (max_demos), or give instructions or variables to try")
     strategy = registry.make(plan.strategy, space, random.Random(plan.seed), plan.options)
     description = {**_resume_settings(plan, space), "examples": _digest(scored), "train": _digest(training)}
+    pinned: Mapping[str, Any] | None = await pins.variables() if pins and plan.pin_variables and run is None else None
+    if run is None:
+        description |= {key: value for key, value in ((NAME, plan.name), (PINNED, pinned)) if value is not None}
     async with open_history(run, runs, program, description, every=plan.checkpoint_every, keep=keep) as history:
         if on_run is not None and history is not None:
             on_run(history.run_id)
-        return await Optimizer(mesh, program, scored, space, plan, history, on_progress=on_progress).run(strategy)
+        pinned = pinned if history is None else history.pinned
+        if pins and plan.pin_variables and pinned is None:
+            pinned = await pins.variables()
+        optimizer = Optimizer(mesh, program, scored, space, plan, history, on_progress=on_progress, pinned=pinned)
+        return await optimizer.run(strategy)
 
 
 class Optimizer:
@@ -161,7 +175,10 @@ class Optimizer:
         history: History | None = None,
         *,
         on_progress: Callable[[OptimisationProgress], None] | None = None,
+        pinned: Mapping[str, Any] | None = None,
     ) -> None:
+        self._pinned = pinned
+        self._conditions = Conditions()  # of all trials
         self._mesh = mesh
         self._program = program
         self._examples = examples
@@ -192,7 +209,7 @@ class Optimizer:
         finally:
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
-                await asyncio.shield(self._history.end(state, self.done if self._has_base() else []))
+                await asyncio.shield(self._history.end(state, self.done if self._has_base() else [], self._mixed()))
         if (error := self._budget_error) is not None:
             is_own = self._plan.budget_usd is not None and account_of_run(self._run_id) in str(error)
             if not (is_own and self._has_base()):
@@ -227,7 +244,17 @@ class Optimizer:
             save_error=None if self._history is None else self._history.save_error,
             complete=self._budget_error is None,
             spent=self._spent,
+            mixed=self._mixed(),
         )
+
+    def _mixed(self) -> list[str]:
+        return mixed(self._conditions.describe())
+
+    def _note(self, row: Row, candidate: Candidate) -> None:
+        """Record a row's conditions, except the variables that its candidate sets."""
+        own = candidate.state.get("variables") or ()
+        facts = (UNRECORDED,) if row.facts is None else row.facts
+        self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
 
     async def _try_all(self, candidates: Sequence[Candidate]) -> list[Trial]:
         plan, numbered = self._plan, list(enumerate(candidates, len(self.done)))
@@ -243,6 +270,9 @@ class Optimizer:
         """Return the finished trial, or None if a budget was used up first."""
         key = digest(candidate.state)
         trial = self._known(number, key)
+        if trial is not None and self._history is not None:
+            for row in await self._history.rows_with_conditions(number):
+                self._note(row, candidate)
         if trial is None:
             async with lanes.take(key) as lane:
                 same = None if candidate.collect else self._scores.get(key)
@@ -276,6 +306,7 @@ class Optimizer:
             metric=plan.metric,
             distributed=plan.distributed,
             state=to_json(candidate.state) if candidate.state else None,
+            pinned=self._pinned,
             tags=plan.tags,
             task_timeout_s=plan.task_timeout_s,
             retry_timeouts=False,
@@ -290,14 +321,13 @@ class Optimizer:
         )
         journal = None if self._history is None else self._history.journal(number)
         failures: list[Row] = []
-        evaluation = Evaluation(
-            self._mesh,
-            self._program,
-            over,
-            settings,
-            on_row=lambda row: failures.append(row) if row.error is not None and not failures else None,
-            run=journal,
-        )
+
+        def on_row(row: Row) -> None:
+            self._note(row, candidate)
+            if row.error is not None and not failures:
+                failures.append(row)
+
+        evaluation = Evaluation(self._mesh, self._program, over, settings, on_row=on_row, run=journal)
         try:
             result = await evaluation.run()
         except BudgetUsedUp as error:  # not raised yet, so that other trials keep the rows that they paid for

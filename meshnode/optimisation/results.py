@@ -20,6 +20,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     spent: on mesh models, by all trials; None if there was no request.
     run: the run id, if it was saved.
     save_error: why autosave failed; `run` is then None.
+    mixed: the conditions that changed between or during its trials.
     """
 
     state: dict[str, Any]
@@ -36,6 +37,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     run: str | None = None
     save_error: str | None = None
     spent: Spent | None = None
+    mixed: list[str] = []
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
@@ -57,6 +59,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
             value["save_error"] = self.save_error
         if self.spent is not None:
             value["spent"] = msgspec.to_builtins(self.spent)
+        if self.mixed:
+            value["mixed"] = self.mixed
         if not self.complete:
             value["complete"] = False
         return value

@@ -33,6 +33,7 @@ class NodeCapacity:
         "extra",
         "failures",
         "full",
+        "has_refused",
         "held",
         "incapable",
         "lacking",
@@ -52,6 +53,7 @@ class NodeCapacity:
         self.full = 0
         self.extra = 0  # full - slots
         self.way_s = float("inf")  # minimum round-trip time
+        self.has_refused = False
         self.busy = 0
         self.held = 0  # invariant: the number of live calls whose node is this one
         self.window = 0  # invariant: 1 <= window <= full, once seen
@@ -97,6 +99,7 @@ class NodeCapacity:
         if queued and in_line == 0:
             in_transit = int(self.slots * self.way_s / max(ran_s, 0.001)) + 1
             most = _fewest_extra(self.slots) + min(in_transit, _most_extra(self.slots))
+            most = min(most, _most_extra(self.slots)) if self.has_refused else most
             self.extra = max(self.extra, min(most, self.extra + 1))
         elif in_line > self.slots:
             self.extra = max(_fewest_extra(self.slots), self.extra - 1)
@@ -118,6 +121,7 @@ class NodeCapacity:
 
     def refused(self, now: int, ticks: int) -> None:
         """Halve the window and `extra`, and pause for `ticks` after an overload response."""
+        self.has_refused = True  # from now on `extra` fits its queue, which very short tasks would overflow again
         # A slow first connection inflates `extra`. Left above the node's queue length, it would overload it repeatedly.
         self.extra = max(_fewest_extra(self.slots), self.extra // 2)
         self.full = self.slots + self.extra

@@ -99,6 +99,22 @@ async def test_pinned_variables_last_through_a_change_and_a_resume(node, detache
     assert (result.score, result.failed, result.mixed, result.name) == (0, 0, [], "pinned")
 
 
+@pytest.mark.parametrize("how", ["following", "pinned", "detached"])
+async def test_an_optimisation_pins_its_variables_or_is_mixed(node, how):
+    options = {"instructions": ["!", "?"], "max_demos": 0, "budget": 3, "parallel": 1, "name": "search"}
+
+    async def run():
+        if how == "detached":
+            return await (await node.detached.optimize("qa", EXAMPLES[:4], **options)).wait()
+        return await node.optimize("qa", EXAMPLES[:4], pin_variables=how == "pinned", **options)
+
+    result = await changed_midway(node, run())
+    assert result.mixed == (["variable wording: no, then yes"] if how == "following" else [])
+    if how != "detached":
+        resumed = await node.optimize("qa", EXAMPLES[:4], run="search", **{**options, "budget": 4})
+        assert (resumed.mixed, resumed.run) == (result.mixed, result.run)
+
+
 async def test_a_resumed_run_knows_the_conditions_of_rows_without_a_summary(node):
     Lab.broken = {0}  # the row that is first to use the variable gets replaced
     first = await node.evaluate("qa", EXAMPLES, limit=5)
