@@ -26,6 +26,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "evaluation": ([], "evaluation on one node and on several"),
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),
     "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
+    "relay": (["1"], "an outbound-only worker vs. a directly connected one"),
     "workers": ([], "worker processes"),
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
     "demos": (["--quick"], "quality and cost of consensus demo selection"),
