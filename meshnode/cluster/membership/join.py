@@ -98,8 +98,9 @@ class SeedJoiner(msgspec.Struct):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff, rounds = _BACKOFF_S, 0
+        reasons: dict[str, Exception] = {}
         while True:
-            reasons: dict[str, Exception] = {}
+            earlier, reasons = reasons, {}
             if await self._round(seeds, reasons, deadline):
                 return True
             rounds += 1
@@ -108,6 +109,8 @@ class SeedJoiner(msgspec.Struct):
             others = [reason for reason in reasons.values() if not isinstance(reason, SeedIsSelf)]
             self.rejecting = {seed for seed, reason in reasons.items() if isinstance(reason, Refused) and reason.final}
             if len(self.rejecting) == len(others) or loop.time() + backoff >= deadline:
+                if earlier and loop.time() >= deadline:
+                    reasons = earlier  # the deadline cut this round short, so it saw only timeouts
                 message = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
                 raise JoinError(f"cannot join through any seed ({message}){self._missing(reasons)}")
             await asyncio.sleep(backoff)
