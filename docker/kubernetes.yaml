@@ -18,7 +18,7 @@ spec:
   selector: {app.kubernetes.io/name: meshnode}
   ports:
     - {name: gossip, port: 7700, protocol: UDP}
-    - {name: writes, port: 7700}
+    - {name: relay, port: 7700}
     - {name: inference, port: 7701}
     - {name: coordination, port: 7702}
     - {name: telemetry, port: 7703}
@@ -76,7 +76,7 @@ spec:
             - {name: MESHNODE_HTTP_HOSTS, value: meshnode} # add the names that browsers use
           ports:
             - {name: gossip, containerPort: 7700, protocol: UDP}
-            - {name: writes, containerPort: 7700}
+            - {name: relay, containerPort: 7700}
             - {name: inference, containerPort: 7701}
             - {name: coordination, containerPort: 7702}
             - {name: telemetry, containerPort: 7703}

@@ -23,7 +23,7 @@ FILES = Path(__file__).parents[3] / "docker"
 SCHEMA = json.loads(Path(__file__).with_name("kubernetes.schema.json").read_text())
 PORTS = {
     "gossip": 7700,
-    "writes": 7700,  # TCP, so it does not clash with UDP gossip
+    "relay": 7700,  # TCP, so it does not clash with UDP gossip
     "inference": 7701,
     "coordination": 7702,
     "telemetry": 7703,
