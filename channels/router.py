@@ -475,7 +475,7 @@ class Router:
         if to is None:
             self._drops.count("unknown_peer")
             raise self.error(
-                "unreachable", f"{peer} is not known on {self.name}: not introduced yet (set_peer), or expelled"
+                "unreachable", f"{peer} is not known on {self.name}: it was not added with set_peer, or was dropped"
             )
         if self._sending.is_full(to, size):
             raise self._overloaded(to, f"the queue to {peer} is full")

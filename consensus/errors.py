@@ -30,7 +30,7 @@ class NotLeader(Refused):
 
     def __init__(self, leader: str | None) -> None:
         self.leader = leader
-        super().__init__(f"not the leader; ask {leader}" if leader else "not the leader, and none is known")
+        super().__init__(f"not the leader; retry at {leader}" if leader else "not the leader, and none is known")
 
 
 class TransferUnderWay(Refused):

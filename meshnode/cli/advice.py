@@ -66,7 +66,7 @@ def undo(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
     """
     done = _post(ctx, node, {"undo": decision}, as_json)
     if done is not None:
-        _report(f"{done['knob']} is {_value(done, 'before')} again; {_value(done, 'after')} is not tried for an hour")
+        _report(f"{done['knob']} is {_value(done, 'before')} again; {_value(done, 'after')} is not retried for an hour")
 
 
 @advice.command()

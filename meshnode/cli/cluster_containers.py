@@ -203,7 +203,7 @@ def _key_of(nodes: Any) -> bytes:
         packed = _docker_bytes("cp", f"{node['container']}:{_KEY_DIRECTORY}/{_KEY_NAME}", "-")
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
             member = archive.extractfile(_KEY_NAME)
-            assert member is not None, "the archive member is a regular file"
+            assert member is not None, "the archive member must be a regular file"
             return member.read()
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / _KEY_NAME

@@ -118,11 +118,11 @@ def verify(file: Path) -> None:
     Exit 1, with the reason, if it is invalid.
     """
     chosen = _load_proof(file)
-    assert chosen.proof is not None, "the selection was built from a proof"
+    assert chosen.proof is not None, "a selection loaded from a proof must have that proof"
     signers = len(chosen.proof.certificate.signatures)
     runs = sum(bool(trace) for trace in chosen.traces)
     print_line(
-        f"holds: {len(chosen.demos)} demos, digest {chosen.digest}, {runs} with the trace of a run, "
+        f"holds: {len(chosen.demos)} demos, digest {chosen.digest}, {runs} with a recorded trace, "
         f"{signers} of {len(chosen.proof.validators)} validators signed, {chosen.fault_tolerance}"
     )
 
@@ -191,7 +191,9 @@ def _print(found: dict[str, Any], as_json: bool) -> None:
         return
     pairs = {"decided": found["decided"], "digest": found["digest"]}
     if tolerance := found.get("fault_tolerance"):
-        pairs["tolerance"] = tolerance + ("; tolerating a node that lies takes four" if "crash" in tolerance else "")
+        pairs["tolerance"] = tolerance + (
+            "; tolerating a dishonest node needs four nodes" if "crash" in tolerance else ""
+        )
     if found["reason"]:
         pairs["reason"] = found["reason"]
     if found["proof"] is not None:

@@ -134,7 +134,7 @@ def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[Do
     if len(meshes := {one.node.mesh_id: one for one in keys if one.node.mesh_id}) > 1:
         first = next(iter(meshes.values()))
         flags = f"--seed {first.node.gossip}" + (f" --mesh-key {first.file}" if first.file else "")
-        result = f"{len(meshes)}, which know nothing of each other; join the first with {flags}"
+        result = f"{len(meshes)} separate meshes; to join the first, start a node with {flags}"
         yield DoctorCheck("meshes here", True, result)
     wrong_keys = list(check_keys(keys, key_file))
     yield from wrong_keys

@@ -63,7 +63,7 @@ def _check_endpoint(
         failure = str(error)
     else:
         if not found:
-            return DoctorCheck(title, True, "is not offered any more")
+            return DoctorCheck(title, True, "is no longer offered")
         if not found[0]["error"].startswith(NO_REPLY):
             return _to_check(found[0])
         failure = found[0]["error"]

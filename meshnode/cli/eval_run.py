@@ -51,7 +51,7 @@ def evaluate_on_node(
             elif line["progress"] is not None:
                 run = line["progress"].get("run")
                 show(line["progress"])
-    raise AssertionError("the client yields a result or raises")
+    raise AssertionError("the response stream must end with a result or an error")
 
 
 def evaluate_in_process(

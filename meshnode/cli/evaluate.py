@@ -166,7 +166,7 @@ def evaluate(
     check_detach(detach, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
     found = precheck_files(data, columns, metrics[0], flags["limit"])
     if not is_single and (found.total is None or resume is not None or out is not None or junit is not None):
-        what = "needs data that can be read again, and excludes --resume, --out and --junit"
+        what = "needs data that can be read again, and cannot be combined with --resume, --out or --junit"
         raise click.BadParameter(what, param_hint="--repeat" if repeat > 1 else "a repeated --model or --state")
     if found.total is not None:
         given["total"] = found.total
@@ -322,7 +322,9 @@ def _print(result: dict[str, Any], worst: list[StoredRow], predicted: list[str])
     for node, why in result.get("unable", {}).items():
         print_line(f"{node} could not run it: {why}")
     if worst:
-        print_line("the worst rows" + ("; meshnode runs show last --rows has them all" if "run" in result else ""))
+        print_line(
+            "the worst rows" + ("; for all rows, run `meshnode runs show last --rows`" if "run" in result else "")
+        )
         print_rows(worst, as_json=False, predicted=predicted)
         _warn_type_mismatch(worst)
 

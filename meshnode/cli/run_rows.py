@@ -61,7 +61,7 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
     """Print the score difference, its significance, the most changed rows and the program diff."""
     if unscored := next((run for run in (before, after) if not run.is_scored), None):
         is_dspy = unscored.run.kind == "dspy"
-        why = "is a named DSPy run, which stores forwards and no scores" if is_dspy else "ran without a metric"
+        why = "is a named DSPy run, which stores calls but no scores" if is_dspy else "ran without a metric"
         difference = f"unknown: {unscored.run_id} {why}"
         print_pairs({"before": before.run_id, "after": after.run_id, "difference": difference})
         return

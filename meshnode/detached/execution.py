@@ -88,7 +88,7 @@ class _ReplicatedRun:
         self._is_closed = False
 
     def create_run(self, *_args: Any, **_options: Any) -> Run:
-        raise AssertionError("a detached run is created at submission")
+        raise AssertionError("a detached run must be created at submission, not during execution")
 
     def load_run(self, run_id: str) -> Run:
         return self._wait(self._writer.store.call(lambda store: store.load_run(run_id)))

@@ -80,4 +80,4 @@ class RowStatistics:
         for bucket, count in sorted(self._latencies.items()):
             if (left := left - count) <= 0:
                 return float(f"{math.exp(bucket / BUCKETS_PER_E):.3g}")
-        raise AssertionError("a quantile is at most 1")
+        raise AssertionError("a quantile must be at most 1")

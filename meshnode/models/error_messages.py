@@ -23,7 +23,7 @@ def format_upstream_error(
     if status == 404 and model and "model" in message.lower():
         message = f"its server has no such model; correct `model` in [models.{model}] ({message})"
     elif status == 404 and model and message.lower().rstrip(".") in _NO_PATH:
-        message = f"its server has no such path (404); correct `base` in [models.{model}], most end in /v1"
+        message = f"its server has no such path (404); correct `base` in [models.{model}], usually to end in /v1"
     return (
         f"{endpoint or 'the model server'}: "
         f"{message or f'status {status}'}{format_cooldown(again_s, node)}{format_retry_time(tried_s)}"

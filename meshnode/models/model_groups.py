@@ -142,7 +142,7 @@ class ModelGroup:
                 self._issued.track(outcome, model)
             if not should_fail_over(outcome.status) and not may_be_stored_elsewhere(call, outcome):
                 break
-        assert outcome is not None, "there is at least one model"
+        assert outcome is not None, "a model group must have at least one model"
         if isinstance(outcome, MeshError):
             raise outcome
         return outcome

@@ -401,7 +401,7 @@ class BlockingMesh:
 
     async def _answer(self, work: Coroutine[Any, Any, T]) -> T:
         task = asyncio.current_task()
-        assert task is not None, "a coroutine that was submitted runs as one"
+        assert task is not None, "a submitted coroutine must run in a task"
         self._answering.add(task)
         try:
             return await work

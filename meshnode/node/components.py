@@ -98,17 +98,17 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             seeds = () if founded else config.seeds
             self.supervisor.start("invitations", lambda: invite_departed(self.membership, seeds))
         await self.home.open()
-        self.supervisor.start("variables of others", lambda: self.home.watch(self.membership.set_home))
+        self.supervisor.start("watch peers' state backends", lambda: self.home.watch(self.membership.set_home))
         self.work.follow(self.home.state, self.variables.all)
         await self.ecosystems.start(self.home.state, self.variables.all)
-        self.supervisor.start("models of others", self.models.track_peers)
+        self.supervisor.start("track peers' models", self.models.track_peers)
         self.supervisor.start("own models", self.models.run_advertiser)
         self.supervisor.start("spend replication", self.models.replicate_spend)
         if config.role == "node":
             self.supervisor.start("detached runs", self.detached.ownership.watch_records)
             self.supervisor.start("copies of runs", self.detached.ownership.sweep_copies)
         if config.discover_models:
-            self.supervisor.start("models found here", self.models.run_discovery)
+            self.supervisor.start("discover local models", self.models.run_discovery)
         if self.controllers is not None:
             self.supervisor.start("controllers", self.controllers.run)
 

@@ -46,7 +46,7 @@ class NodeMesh:
     def me(self) -> Member:
         """This node as others see it."""
         member = self._directory.get(self._node_id)
-        assert member is not None, "membership introduces the node itself before anything above it runs"
+        assert member is not None, "membership must register this node before other components start"
         return member
 
     def members(self) -> list[Member]:

@@ -153,11 +153,11 @@ class TaskService:
             self._set_folder(before)
             raise
         self.advertise()
-        assert self._pool is not None, "it was started"
+        assert self._pool is not None, "the pool must be started first"
         return Reloaded(self._pool.version, sorted(self._pool.programs()))
 
     async def _check_builds(self, folder: Path) -> None:
-        assert self._app is not None, "a node that accepts apps has one, or a placeholder"
+        assert self._app is not None, "a node that accepts apps must have an app or a placeholder"
         host = ProcessHost(self._app.location or "", self._environment, folder=folder)
         await check_builds(self._mesh, self._app, host)
 

@@ -115,7 +115,7 @@ class Programs:
             raise InvalidInput(
                 "promotion is available once all nodes are upgraded; see `meshnode members --releases`"
             ) from None
-        assert isinstance(entry, HistoryEntry), "promotion commands return the latest change"
+        assert isinstance(entry, HistoryEntry), "a promotion command must return the latest change"
         audit(action, target=command.program, version=entry.version, digest=entry.digest, source=entry.source)
         with suppress(MeshError):  # so that the next call at this node sees it
             await state.barrier("linearizable", BARRIER_S)

@@ -455,7 +455,7 @@ def _load_file(location: str, path: Path) -> ModuleType:
     if directory not in sys.path:
         sys.path.insert(0, directory)
     spec = importlib.util.spec_from_file_location(MAIN_AGAIN, path)
-    assert spec is not None and spec.loader is not None, "a .py file has a loader"  # noqa: PT018 - for mypy
+    assert spec is not None and spec.loader is not None, "a .py file must have a loader"  # noqa: PT018 - for mypy
     module = importlib.util.module_from_spec(spec)
     sys.modules[MAIN_AGAIN] = module
     loading_files.append(str(path))

@@ -46,7 +46,7 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
         "term": status.get("term"),
     }
     if log.get("has_forgotten"):
-        consensus["problem"] = "this node has lost its log, and has no vote until a leader gives it a new one"
+        consensus["problem"] = "this node has lost its log, and cannot vote until the leader readmits it"
     if log.get("lost_logs"):
         consensus["note"] = f"voters that had lost their logs: {', '.join(sorted(log['lost_logs']))}"
         consensus["lost_logs"] = log["lost_logs"]

@@ -257,7 +257,7 @@ class WorkerSupervisor:
             if member.ready.done():
                 member.worker.send(Stop())
             else:
-                self.kill(member, "is not needed any more")  # it does not listen yet
+                self.kill(member, "is no longer needed")  # it cannot receive a Stop message yet
         try:
             async with asyncio.timeout(STOP_S):
                 while self.members:

@@ -92,7 +92,7 @@ class _JsonValueReader:
         """Skip whitespace and return the next character, or "" at the end."""
         while True:
             gap = _GAP.match(self._buffer, self._at)
-            assert gap is not None, "the pattern matches the empty string"
+            assert gap is not None, "the pattern must match, because it accepts the empty string"
             self.on_new_line |= "\n" in gap[0] or "\x1e" in gap[0]
             self._go_to(gap.end())
             if self._at < len(self._buffer):

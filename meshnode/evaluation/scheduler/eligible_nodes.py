@@ -79,7 +79,7 @@ def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping
     if not any(member.slots for member in able):
         names = ", ".join(sorted(member.name for member in able))
         return Unreachable(
-            f"the nodes that have {program!r} take no work: {names}; `meshnode health` on them shows why no "
+            f"the nodes that have {program!r} accept no work: {names}; `meshnode health` on them shows why no "
             f"worker starts"
             ", unless the node is draining"
         )

@@ -67,7 +67,7 @@ class RunHeartbeat:
         self._runs = runs
         self._run_id = run_id
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._beat, name="signs of life", daemon=True)
+        self._thread = threading.Thread(target=self._beat, name="run heartbeat", daemon=True)
         self._thread.start()
 
     def end(self) -> None:

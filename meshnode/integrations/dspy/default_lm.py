@@ -63,11 +63,11 @@ def warn_if_model_differs(app: App, program: str, instead: str) -> bool:
     effective = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
     if effective is None or isinstance(effective, Exception) or _traits(mine) == _traits(effective):
         return False
-    origin = "dspy.configure has set" if app.lm_builder is None else "@app.lm makes"
+    origin = "dspy.configure" if app.lm_builder is None else "@app.lm"
     log.warning(
-        f"{program!r} uses the model that {origin}, {effective.model}, and not the one that you have set "
+        f"{program!r} uses {effective.model} from {origin}, not the model that you have set "
         f"in DSPy, {mine.model}{' with other settings' if mine.model == effective.model else ''}; for "
-        f"yours use {instead}"
+        f"your model, use {instead}"
     )
     return True
 

@@ -147,7 +147,7 @@ class ForwardScheduler:
     def count(self, index: int, node: str) -> None:
         """Complete a call with its stored reply."""
         forward = self._forwards[index]
-        assert forward.reply is not None, "Count follows the reply it counts"
+        assert forward.reply is not None, "a reply must be stored before it is counted"
         if forward.observer is not None:
             forward.observer.add(*facts_of(forward.reply, self._fleet.names[node]))
             forward.observer.truncated += forward.reply.observed is not None and forward.reply.observed.truncated

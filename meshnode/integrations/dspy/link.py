@@ -174,11 +174,11 @@ class Link:
             return pack({CALL: call}, name="inputs"), state.dump(module, classes)
         except Changed as error:
             self.counts["changed"] += 1
-            self._warn_once(f"{name} runs here: {error}", once=f"{name} changed")
+            self._warn_once(f"{name} runs locally: {error}", once=f"{name} changed")
         except NotSerializable as error:
-            self._warn_once(f"{name} runs here: {error} is not serializable")
+            self._warn_once(f"{name} runs locally: {error} is not serializable")
         except MeshError as error:
-            self._warn_once(f"{name} runs here: {error}")
+            self._warn_once(f"{name} runs locally: {error}")
         return None
 
     def _changes(self, name: str, module: Any, classes: Classes) -> dict[str, Any]:
@@ -222,12 +222,12 @@ class Link:
             self.counts["mesh"] += 1
             raise
         except MeshError as error:
-            self._warn_once(f"{name} runs here: {error}")
+            self._warn_once(f"{name} runs locally: {error}")
             return None
         if failure is not None:  # it already ran; do not repeat its side effects
             raise RemoteError(f"{failure.type}: {failure.message}", code=failure.type)
         if "refused" in reply:
-            self._warn_once(f"{name} runs here: {reply['refused']}")
+            self._warn_once(f"{name} runs locally: {reply['refused']}")
             return None
         self.counts["mesh"] += 1
         if absent := reply.get("absent"):
@@ -323,12 +323,12 @@ class Link:
         process uses a different model, endpoint or API key.
         """
         if "trouble" in reply and ("error" not in reply or reply.get("asked") not in self._endpoints(module)):
-            self._warn_once(f"{name} runs here: the nodes' language model is unreachable ({reply['trouble']})")
+            self._warn_once(f"{name} runs locally: the nodes' language model is unreachable ({reply['trouble']})")
             return None
         try:
             return read(module, reply, self._near(name))
         except (MeshError, AttributeError, KeyError, IndexError, TypeError, ValueError) as error:
-            self._warn_once(f"{name} runs here: a reply can't be read ({type(error).__name__}: {error})")
+            self._warn_once(f"{name} runs locally: a reply can't be read ({type(error).__name__}: {error})")
             return None
 
     def _endpoints(self, module: Any) -> set[str]:

@@ -78,7 +78,7 @@ class DspySession:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        assert self._journal is not None, "it was entered"
+        assert self._journal is not None, "the session must be entered first"
         self._link.journal = None
         with self._stack:
             self._journal.close(done=kind is None and not self.is_over_budget)

@@ -83,7 +83,7 @@ class SpendCheckpoint:
 
 def _total_spend_sql(scope: str) -> str:
     """Return SQL for the total recorded spend of one name, which must be bound twice."""
-    assert scope in SCOPES, "an account begins with its scope"
+    assert scope in SCOPES, "an account name must begin with its scope"
     parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {scope} = ?)" for table in ("spent", "cut_off"))  # noqa: S608
     return f"SELECT {' + '.join(parts)}"
 

@@ -67,7 +67,7 @@ async def hedged(
                 answer = await (succeeded or calls[0])
                 hedges.answered(loop.time() - began)
                 return answer
-        raise AssertionError("the loop returns when the last request completes")
+        raise AssertionError("the loop must return when the last request completes")
     finally:
         for one in calls:
             one.cancel()

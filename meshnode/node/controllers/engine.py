@@ -273,11 +273,11 @@ class TuningEngine:
             tuning.knob.write(decision.before)
             for one in later:
                 if one.state in ("measured", "kept"):
-                    self._end(one, "undone", f"decision {number} before it was undone")
+                    self._end(one, "undone", f"the earlier decision {number} was undone")
         tuning.decision = tuning.proposal = None
         for one in later:
             if one.state == "advised":
-                self._end(one, "past", f"decision {number} before it was undone")
+                self._end(one, "past", f"the earlier decision {number} was undone")
         self._undone(decision, "undone by an operator", now_s + OPERATOR_COOLDOWN_S)
         return decision
 

@@ -153,6 +153,6 @@ class Controllers:
 
 def _log(decision: Decision) -> None:
     if decision.state in ("advised", "measured", "undone"):
-        done = {"advised": "would be better", "measured": "from now on", "undone": "was reverted"}[decision.state]
+        done = {"advised": "is advised", "measured": "was applied", "undone": "was reverted"}[decision.state]
         change = f"{decision.knob}: {decision.after} instead of {decision.before} {done}"
         log.info(change, decision=decision.number, why=decision.outcome or decision.reason)

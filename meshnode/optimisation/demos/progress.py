@@ -82,7 +82,7 @@ def describe(progress: RoundProgress) -> str:
     of = f"{progress.spoken}/{progress.validators}"
     match progress.phase:
         case "invited":
-            return f"asking for validators: {progress.spoken} answered"
+            return f"inviting validators: {progress.spoken} responded"
         case "candidates":
             return f"candidates: {progress.candidates} from {of} validators"
         case "commitments":

@@ -247,7 +247,7 @@ class Demos:
             reason = hide_in_text(str(error))
         else:
             proof = state.proof()
-            assert proof is not None, "a decided round has its proof"
+            assert proof is not None, "a decided round must have a proof"
             return of_proof(proof)
         self._board.report(RoundProgress(round_id=task.round_id, program=task.program, phase="local", reason=reason))
         return await self._select_locally(

@@ -45,7 +45,7 @@ def run_timeout_error(program: str, given_s: float, declared: ProgramTimeouts) -
     """Return the error for a run timeout, naming the setting that applied."""
     seconds = run_s(given_s, declared)
     own = f"its timeout_s in @app.program({program!r})"
-    setting = own if seconds == declared.timeout_s else "the task_timeout_s it was given"
+    setting = own if seconds == declared.timeout_s else "the caller's task_timeout_s"
     return MeshTimeout(f"program {program!r} ran longer than {seconds:g} s, {setting}")
 
 

@@ -90,7 +90,7 @@ class ApiKeyRoutes:
         """Rotate this node's shared key, or switch it off."""
         key = new_key() if (await _read(request, SharedKeyBody)).op == "rotate" else None
         shared = self._node.shared_key
-        assert shared is not None, "a node that serves HTTP has a gateway"
+        assert shared is not None, "a node that serves HTTP must have a gateway"
         shared.replace(key)
         return json_response({"key": key, "file": str(shared.file)})
 
@@ -107,7 +107,7 @@ class ApiKeyRoutes:
             raise InvalidInput(
                 "personal keys are available once all nodes are upgraded; see `meshnode members --releases`"
             ) from None
-        assert isinstance(key, ApiKey), "key commands return the key's record"
+        assert isinstance(key, ApiKey), "a key command must return the key's record"
         described = _describe(key)
         audit(action, target=key.user, **{name: described[name] for name in ("expires", "models", "read")})
         return described

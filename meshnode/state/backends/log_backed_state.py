@@ -328,7 +328,7 @@ class LogState:
             begun = BackendSnapshot(home, LogPosition(0, home), LogPosition(0, home), b"".join(self.machine.snapshot()))
             await self._log.begin(None, begun)  # the next request detects a lost race
         elif not self.home or (stored is not None and stored.home == self.home and stored.at.index > mine.index):
-            assert stored is not None, "an empty backend is initialized above"
+            assert stored is not None, "an empty backend must have been initialized by now"
             self._restore(stored)
             self._listeners.notify([])
         elif stored is None or stored.newest in self._past or await self._is_reinitialized(stored):

@@ -42,7 +42,7 @@ class MachineCommandCodec:
         """
         if not is_packable(command):
             return None
-        assert isinstance(command, Set), "nothing else is packable"
+        assert isinstance(command, Set), "only Set commands can be packed"
         value, wall_ms = command.value, command.wall_ms
         if not (command.name.isascii() and command.writer.isascii() and 0 <= wall_ms < _LARGEST):
             return None

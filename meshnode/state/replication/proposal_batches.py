@@ -82,7 +82,7 @@ class PendingProposals:
             batch.term = effect.term
             batch.entries = ()  # they are in the log now
             index += batch.missing
-        assert index == effect.last_index + 1, "each entry belongs to a batch"
+        assert index == effect.last_index + 1, "every accepted entry must belong to a batch"
         self._batches.extend(batches)
 
     def applied(self, effect: Apply, outcomes: Sequence[Outcome]) -> None:

@@ -111,7 +111,7 @@ class MemoryStore:
 
     def restore(self, effect: Restore) -> Iterable[bytes]:
         """Return the snapshot's content."""
-        assert effect.snapshot == self._snapshot[0], "only the newest is kept"
+        assert effect.snapshot == self._snapshot[0], "only the newest snapshot can be restored"
         return [self._snapshot[1]]
 
     def statistics(self) -> dict[str, Any]:

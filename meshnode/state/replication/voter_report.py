@@ -29,7 +29,7 @@ def describe_votes(members: Sequence[Member], voters: Sequence[str], target: int
         if node.format < needed_format:
             return "its release is too old for the shared state"
         if len(voters) >= target:
-            return "every vote is taken; see the setting `voters`"
+            return "the mesh already has enough voters; see the setting `voters`"
         return "it is catching up, or its vote would make the number of voters even"
 
     votes = [

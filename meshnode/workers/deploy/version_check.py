@@ -48,8 +48,8 @@ def warn_of_version_mismatch(app: App, program: str, theirs: Mapping[str, Sequen
         others = sorted(name for version in theirs.keys() - own for name in theirs[version])
         if done.returncode == 0 and own and others:
             log.warning(
-                f"{program!r} runs from another version of {location}, or of what it imports, than you have here, on "
-                f"{', '.join(others)}; `meshnode app push` sends yours, `meshnode reload --all` reads their files again"
+                f"{program!r} runs from another version of {location} (or of its imports) on {', '.join(others)}; "
+                "deploy your version with `meshnode app push`, or reload their files with `meshnode reload --all`"
             )
 
     threading.Thread(target=confirm, name="meshnode version", daemon=False).start()

@@ -194,7 +194,7 @@ class EcosystemCalls:
     ) -> tuple[TaskReply, RoleRun]:
         """Run a role, or its coordinator if the role is a nested ecosystem."""
         role = group.role(name)
-        assert role is not None, "the name was validated, and every ecosystem has a coordinator"
+        assert role is not None, "a validated role name or the coordinator must exist"
         if role.group is not None:
             return await self._run(call, role.group, state_of(state, role), COORDINATOR, inputs, outermost=outermost)
         if len(call.parts) >= MAX_PARTS:

@@ -207,7 +207,7 @@ class RoleSupervisor:
             ends.clear()
             if child.needed:
                 often = f"{branch.group.restarts + 1} times within {branch.group.within_s:g} s"
-                branch.failed = branch.trouble = f"its roles ended {often}, the last one {child.path}: {why}"
+                branch.failed = branch.trouble = f"its roles exited {often}, most recently {child.path}: {why}"
             else:
                 self._start_cooldown(child)
             return

@@ -79,4 +79,4 @@ def test_repeat_rejects_incompatible_flags(tmp_path, other):
     command = ("eval", "reverse", str(data), "--metric", "exact", "--repeat", "2", *other)
     done = COMMANDS.run(*command, env=dict(os.environ), cwd=tmp_path, timeout_s=150)
     assert done.returncode == 2
-    assert done.stderr.startswith("error: Invalid value for --repeat: needs data that can be read again, and excludes")
+    assert done.stderr.startswith("error: Invalid value for --repeat: needs data that can be read again, and cannot")

@@ -60,7 +60,7 @@ def test_it_evaluates_with_as_many_threads_as_dspy(
     rows = [dspy.Example(answer="a").with_inputs() for _ in range(8)]
     evaluate = mesh.Evaluate(devset=rows, metric=lambda example, found, _=None: found.answer == example.answer)
     assert evaluate(mesh.remote("meets")).score == 100.0
-    assert "runs here" not in caplog.text
+    assert "runs locally" not in caplog.text
     with meshnode.connect(app=app, worker_threads=3) as other:
         assert (other.slots(), other._threads()) == (3, 3)
 

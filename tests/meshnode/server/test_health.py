@@ -31,7 +31,7 @@ def test_no_leader_is_degraded() -> None:
 def test_lost_log_is_reported_by_the_node_and_the_leader() -> None:
     ours = state_health({"leader": "aa", "term": 3, "log": {**DISK, "has_forgotten": True, "repaired": "x.wal: cut"}})
     assert ours["consensus"]["status"] == "degraded"
-    assert "has no vote" in ours["consensus"]["problem"]
+    assert "cannot vote" in ours["consensus"]["problem"]
     assert ours["storage"]["repaired"] == "x.wal: cut"
     leaders = state_health({"leader": "aa", "term": 3, "log": {**DISK, "lost_logs": {"bb": 1.0}}})
     assert (leaders["consensus"]["status"], leaders["consensus"]["lost_logs"]) == ("ok", {"bb": 1.0})

@@ -28,7 +28,7 @@ async def test_shorter_of_app_and_caller_timeout_applies(one_worker: WorkerPool)
     assert answer(await one_worker.run(task("short", s=0))) is None  # built
     with pytest.raises(MeshTimeout, match=r"ran longer than 0\.2 s, its timeout_s in @app\.program\('short'\)"):
         await one_worker.run(task("short", s=1))
-    with pytest.raises(MeshTimeout, match=r"ran longer than 0\.1 s, the task_timeout_s it was given"):
+    with pytest.raises(MeshTimeout, match=r"ran longer than 0\.1 s, the caller's task_timeout_s"):
         await one_worker.run(task("short", s=1, timeout_s=0.1))
 
 

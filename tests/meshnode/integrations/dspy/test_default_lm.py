@@ -51,4 +51,4 @@ def test_caller_with_a_different_model_is_warned_once(caplog: pytest.LogCaptureF
         with dspy.context(lm=DummyLM([{"answer": "b"}] * 9)):
             assert mesh.evaluate("qa", rows, keep=False).score == 100.0
             mesh.evaluate("qa", rows, keep=False)
-    assert caplog.text.count("for yours use mesh.Evaluate(devset=…, metric=…)(mesh.remote('qa'))") == 1
+    assert caplog.text.count("for your model, use mesh.Evaluate(devset=…, metric=…)(mesh.remote('qa'))") == 1

@@ -39,7 +39,7 @@ async def test_advice_is_read_taken_and_undone(
         (one,) = (await meshnode.run("advice", "--json")).json
         assert (one["knobs"][0]["value"], one["knobs"][0]["max"]) == (2, 2)
         assert (
-            "workers is 1 again; 2 is not tried for an hour" in (await meshnode.run("advice", "undo", "node-1:1")).err
+            "workers is 1 again; 2 is not retried for an hour" in (await meshnode.run("advice", "undo", "node-1:1")).err
         )
         assert "was already undone" in (await meshnode.run("advice", "undo", "1")).error
         for wrong, rule in (
