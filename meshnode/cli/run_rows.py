@@ -53,7 +53,8 @@ def print_rows(
 
 
 def _row_json(row: StoredRow) -> dict[str, Any]:
-    fields = plain(row)
+    optional = ("scores", "feedback", "truncated")
+    fields = {name: value for name, value in plain(row).items() if value or name not in optional}
     return {**fields, "error": fields["error"] and fields["error"][:3]}  # released as [type, message, traceback]
 
 
