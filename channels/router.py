@@ -71,7 +71,7 @@ class Router:
         self._spec = spec
         self._wire = wire
         self._loop = asyncio.get_running_loop()
-        # Wall clock at opening plus monotonic time since: a stepped clock must not make messages late.
+        # Derive wall time from the monotonic clock, so that a stepped system clock cannot make messages look late.
         self._wall = time.time() - time.monotonic()
         self._events_sent = 0
         self._closed = False
@@ -142,7 +142,7 @@ class Router:
 
         self._me = peers.get_or_create(node_id)
         self._me.here = True
-        # Its link is None: what we send to ourselves never reaches the wire.
+        # The local path has no link, because messages to this node never reach the wire.
         self._me.path = Path(node_id, None, outbound=False, address="", opened_at=0.0)
         self._me.lag = -self._wall
         # Cached for the request fast path.

@@ -397,7 +397,7 @@ class Simplex:
 
     def _on_certificate(self, certificate: Certificate, effects: list[Effect], sender: str = "") -> None:
         key = (certificate.iteration, certificate.phase)
-        # A finalization ends the round wherever we are: a validator that restarts late may be far behind it.
+        # Accept a finalization from any iteration, because a validator that restarts late may be far behind.
         ends = certificate.phase == Phase.FINALIZE and self._finalized is None
         if key in self._certificates or not (ends or self._in_reach(certificate.iteration)):
             return

@@ -181,7 +181,7 @@ def difference(known: Declaration, given: Declaration) -> str | None:
     differing = [
         f"{field} is {_stable_repr(getattr(known, field))}, not {_stable_repr(getattr(given, field))}"
         for field in Declaration.__struct_fields__
-        # Compared with their types: to a variable, 1 and 1.0 and True are different.
+        # Compare types too, because 1, 1.0 and True are different values for a variable.
         if (type(getattr(known, field)), getattr(known, field)) != (type(getattr(given, field)), getattr(given, field))
     ]
     return "; ".join(differing) or None

@@ -282,7 +282,7 @@ class ClientSessions:
             first > table.acknowledged
             and table.cached_count() + count <= self._limit_answers
             and not table.knows_any(first, count)
-        ):  # nearly always
+        ):  # the common case
             result = packing.run(index, command.commands, count)
             if result is None:
                 return _MALFORMED

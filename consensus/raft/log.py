@@ -54,7 +54,7 @@ class Log:
         """Add entries after the last one."""
         self._entries.extend(entries)
         self.last_index += len(entries)
-        # In C throughout: this runs for each entry on each node.
+        # Use only builtins that loop in C, because this runs for each entry on each node.
         self._ends.extend(accumulate(map(len, map(_data, entries)), initial=self._ends.pop()))
 
     def truncate_from(self, index: int) -> None:

@@ -19,7 +19,7 @@ def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
     if not reads.knows_commit(state):
-        # The bug in single-server changes that Ongaro reported in 2015 had its root here.
+        # Omitting this check caused the bug in single-server changes that Ongaro reported in 2015.
         raise ChangeRefused("no entry of this term is committed yet")
     if state.history.index > state.commit_index or state.configuration.outgoing:
         raise ChangeRefused("another change is in progress")

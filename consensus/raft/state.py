@@ -132,7 +132,7 @@ class Leadership:
     prompt: tuple[str, ...] = ()  # voters that, with this node, make a majority
     reserve: frozenset[str] = frozenset()  # see `deferred_followers`
     holding_since: int | None = None  # tick of the oldest deferred entry
-    may_lease: bool = True  # False for good once TimeoutNow was sent: it may arrive at any time
+    may_lease: bool = True  # stays False after TimeoutNow is sent, which may arrive at any time
     recent: Append | None = None  # last Append built, reused for followers at the same position
 
 
@@ -166,7 +166,7 @@ class State:
     slow_by: int = 0  # worst recent heartbeat delay in ticks; see `roles.slowness`
     slow_at: int = 0  # when `slow_by` was recorded
     pre_vote_at: int = 0  # when the last pre-vote started
-    votes: set[Voter] = field(default_factory=set)  # for me, in this term (pre-votes: for the next)
+    votes: set[Voter] = field(default_factory=set)  # received in this term (pre-votes: for the next)
     refusals: set[Voter] = field(default_factory=set)
     leadership: Leadership | None = None  # not None exactly if role is LEADER
     # As a follower of this term's leader:

@@ -88,7 +88,7 @@ def choose(
     max_similarity = dict.fromkeys(left, 0)
     chosen: list[Chosen] = []
     while left and len(chosen) < k:
-        # max takes the first of equals, and `left` is sorted by digest.
+        # Ties go to the smallest digest: `max` returns the first maximum, and `left` is sorted by digest.
         best = max(left, key=lambda digest: _gain(left[digest][1], max_similarity[digest], counted[digest], weights))
         one, score = left.pop(best)
         chosen.append(Chosen(one.demo, best, score, counted[best].total(), one.proposers, one.trace))

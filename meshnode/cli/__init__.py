@@ -68,7 +68,7 @@ def _run() -> int:
         _fail(error.format_message(), 1)
     except click.Abort:
         return 130
-    # Without its standalone mode click returns what `ctx.exit` was given, or what the command returned.
+    # Outside standalone mode, click returns the code passed to `ctx.exit`, or the command's return value.
     return code if isinstance(code, int) else 0
 
 

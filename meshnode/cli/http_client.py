@@ -277,7 +277,7 @@ def _shut_down(connection: socket.socket) -> None:
     try:
         connection.shutdown(socket.SHUT_RDWR)
     except OSError:
-        return  # it was down already
+        return  # already shut down
 
 
 def _authorization(node: LocalNode) -> dict[str, str]:

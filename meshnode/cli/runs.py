@@ -290,7 +290,7 @@ def _print(
         print_table(("model", "#USD", "#calls", "#failed", "#tokens in", "#tokens out"), rows)
     if trials:
         print_trials(trials)
-    if len({score for _, score in curve}) > 1:  # a flat line says no more than the score
+    if len({score for _, score in curve}) > 1:  # a constant score is not worth plotting
         print_text("\nscore" + (" of each trial, and the best so far" if trials else " so far, by example"))
         print_text("\n".join(plot(curve, unit=unit)))
 

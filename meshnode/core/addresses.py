@@ -9,7 +9,7 @@ import socket
 from meshnode.errors import ConfigError
 
 BASE_PORT = 7700
-#: Stands for the default route. TEST-NET-1 (RFC 5737) is only looked up in the routing table; nothing is sent to it.
+#: Used to find the default route. TEST-NET-1 (RFC 5737) is only looked up in the routing table; nothing is sent to it.
 ANY_HOST = "192.0.2.1:9"
 #: Ends the address of an outbound-only member, which cannot be dialled (`meshnode.cluster.relay.routes`).
 VIRTUAL_SUFFIX = f".invalid:{BASE_PORT}"

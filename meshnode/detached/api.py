@@ -31,7 +31,7 @@ from meshnode.mesh import Mesh
 from meshnode.optimisation.history import KIND as OPTIMISATION
 from meshnode.optimisation.results import OptimisationResult
 
-WAIT_S = 0.05  # between looks at the local record
+WAIT_S = 0.05  # interval for polling the local record
 READ_S = 10.0
 
 
@@ -201,7 +201,7 @@ class RunHandle:
         await self._wake_owner()
 
     async def _wake_owner(self) -> None:
-        with suppress(MeshError):  # it also checks periodically
+        with suppress(MeshError):  # best effort: the owner also checks periodically
             await self._mesh.state.barrier("linearizable")
             await self._mesh.request(self._record().owner, PollOwner(self.id, wake=True), timeout_s=POLL_S)
 

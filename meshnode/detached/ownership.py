@@ -196,12 +196,12 @@ class RunOwnership:
             else:
                 await writer.fence()
                 await writer.sync()
-            await self._mesh.state.barrier("linearizable")  # or the outdated record would be claimed again
+            await self._mesh.state.barrier("linearizable")  # avoids claiming the outdated record again
         finally:
             writer.close()
             del self._owned[record.run_id]
         if must_back_off:
-            await asyncio.sleep(TAKEOVER_S + RETRY_S)  # the other copy's node may do better
+            await asyncio.sleep(TAKEOVER_S + RETRY_S)  # let the other copy's node try first
 
     async def _coordinate(self, record: RunRecord, writer: CopyWriter, owned: _Owned) -> tuple[Outcome, str]:
         tasks: list[asyncio.Task[None]] = []
@@ -257,7 +257,7 @@ class RunOwnership:
             elif record.status not in ACTIVE and not info.is_server and await self._needs_repair(record, info.id):
                 self._start(record, self._own)
                 if (repair := self._tasks.get(run_id)) is not None:
-                    await asyncio.wait([repair], timeout=LOST_S)  # one at a time, unless it takes long
+                    await asyncio.wait([repair], timeout=LOST_S)  # repair one run at a time, unless it is slow
 
     async def _needs_repair(self, record: RunRecord, store: str) -> bool:
         """Whether an inactive run's other copy needs replacing by this node, and a store is available for it."""

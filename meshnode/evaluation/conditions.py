@@ -17,7 +17,7 @@ MAX_NAMES = 2000
 MAX_VALUES = 20  # per name
 SHOWN_CHARS = 60
 
-#: Stands for the version of rows that an earlier release stored.
+#: The placeholder app version of rows that an earlier release stored.
 UNRECORDED = fact("app", "", "not recorded")
 _LABELS = {
     "app": "app version",
@@ -64,7 +64,7 @@ class Conditions:
         files: dict[str, None] = {}
         for (kind, name), texts in sorted(self._values.items()):
             values: list[Any] = [from_json(text.encode()) for text in (sorted(texts) if kind == "models" else texts)]
-            # Files are noted by node: a node's own are known to differ only once a push replaces them.
+            # File digests are recorded per node, and are empty until a push replaces the node's own files.
             if kind == "files":
                 files |= dict.fromkeys(one or "none" for one in values if any(values))
             elif name:

@@ -127,12 +127,12 @@ def _subsample_interval(
 ) -> tuple[float, float]:
     """Compute the interval matching the sign-flip test from means of random halves (Hartigan, JASA 64, 1969)."""
     sums, copies = zip(*changed, strict=True)
-    if 0.5 ** (len(changed) + unchanged) > _TAIL:  # no result could be significant, so nothing is excluded
+    if 0.5 ** (len(changed) + unchanged) > _TAIL:  # too few examples for any result to be significant
         reach = max(1.0, *(abs(one / count) for one, count in changed))
         return -reach, reach
     unchanged_copies = (rows - sum(copies)) / max(1, unchanged)
     means = []
-    # Counting through the subsets of a few changes keeps the interval in step with the test.
+    # With few changes, enumerate all their subsets, so that the interval agrees with the test.
     for number in range(1 << SUBSET_BITS):
         subset = number if len(changed) <= SUBSET_BITS else rng.getrandbits(len(changed))
         chosen = [subset >> bit & 1 for bit in range(len(changed))]

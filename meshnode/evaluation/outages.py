@@ -12,7 +12,7 @@ from meshnode.recovery import Category, category_of_name
 FIRST_DELAY_S = 0.5
 MAX_DELAY_S = 5.0
 MAX_ISOLATED_FAILURES = 5
-MAX_AMBIGUOUS = 3  # so few failing examples may be at fault themselves
+MAX_AMBIGUOUS = 3  # up to this many failing examples may be at fault themselves, rather than the server
 AMBIGUOUS_WAIT_S = 900.0
 
 _INFRASTRUCTURE = frozenset(

@@ -57,7 +57,7 @@ async def current_promotion(mesh: Mesh, program: str) -> Promotion:
     freshness = mesh.state.freshness
     if not freshness.is_synced:
         if not any(one.format >= SINCE[Promote] for one in mesh.members() if one.role == "node"):
-            return AS_BUILT  # no node could hold a promotion
+            return AS_BUILT  # no node supports promotions yet
         try:
             await freshness.require_known()
         except NoLeader:

@@ -70,7 +70,7 @@ def rescore(
         result = replace(writer.finish(source), spent=spent, name=name, model=settings.get("model"))
     except BaseException:
         heartbeat.end()
-        with suppress(MeshError):  # the first error says more
+        with suppress(MeshError):  # do not mask the original error
             store.delete_run(run.run_id)
         raise
     heartbeat.end()
@@ -84,7 +84,7 @@ class _Writer:
     def __init__(self, store: Runs, run_id: str) -> None:
         self._store = store
         self._run_id = run_id
-        self._pending: deque[tuple[Finished, bool]] = deque()  # each with whether it has a prediction to score
+        self._pending: deque[tuple[Finished, bool]] = deque()  # (row, whether it has a prediction to score)
         self._batch: list[Finished] = []
         self._tally = RowAggregator(keep=False, on_row=None, now=time.monotonic())
 

@@ -54,7 +54,7 @@ LOCAL_BONUS = 0.5
 MAX_SLOWDOWN = 8.0
 RETRY_SLOW_S = 20.0  # an idle endpoint that was slow is tried again after this long
 _MAX_HOLDERS = 64
-_CHANCE_OVERLAP = 2  # so few concurrent requests with one prefix say nothing about other nodes
+_CHANCE_OVERLAP = 2  # up to this many concurrent requests with one prefix say nothing about other nodes
 _MAX_POOL = 64
 
 
@@ -125,7 +125,7 @@ class PrefixBalancer:
                 hash_weight += (RENDEZVOUS_SHARED - RENDEZVOUS_ALONE) * traffic.sharing
             key = prompt.blocks[prompt.key_blocks - 1].id
             for name in costs:
-                # The exponent makes an endpoint win in proportion to its weight, by a margin that suits any count.
+                # The exponent makes an endpoint win in proportion to its weight, and scales with their number.
                 rendezvous = _uniform_hash(key, name) ** (len(offers) / 4 / weights[name])
                 agreed = LANE_AFFINITY if name == assigned else hash_weight * rendezvous
                 costs[name] -= hit_value * (recent.get(name, 0.0) + key_share * agreed)

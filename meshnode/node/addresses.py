@@ -15,7 +15,7 @@ from meshnode.core.addresses import ANY_HOST, has_port, is_loopback, join_addres
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-GOSSIP, HTTP = 0, 5  # offsets from the base port; the channels stand between, +1 to +4
+GOSSIP, HTTP = 0, 5  # offsets from the base port; the channels use +1 to +4
 
 
 def host_of(config: Config) -> str:

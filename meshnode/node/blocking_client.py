@@ -418,7 +418,7 @@ class BlockingMesh:
             with suppress(InvalidStateError):
                 future.set_exception(Closed(_TOO_LATE))
             for coroutine in begun:
-                with suppress(RuntimeError):  # it will not end
+                with suppress(RuntimeError):  # the coroutine refused to close
                     coroutine.close()
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:

@@ -51,7 +51,7 @@ class Drain:
         """Return when no work is left, or log a warning after `timeout_s`."""
         parts = self._parts
         if parts.config.role == "client" and not parts.models.own:
-            return  # its only work is its own program's
+            return  # a client without models serves no peers
         self._dispatch.admit = self._admission.draining
         parts.work.withdraw()
         parts.models.withdraw(self._is_from_running_task)

@@ -27,7 +27,7 @@ class MembershipLog:
     def __init__(self, me: str, members: Callable[[], list[Member]]) -> None:
         self._me = me
         self._members = members
-        self._since = 0  # incarnations begin with the moment of the start, so a younger node joined after this one
+        self._since = 0  # incarnations begin at the start time, so a node with a higher one joined after this one
         self._pending: dict[MemberTransition, dict[str, str]] = {}  # names by id, most recent last
         self._timer: asyncio.TimerHandle | None = None
 

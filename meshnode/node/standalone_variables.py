@@ -60,7 +60,7 @@ class VariablesAt:
     """The single-use context manager, sync or async, that `variables_at` returns."""
 
     def __init__(self, url: str, app: App | None, writer: str, timeout_s: float) -> None:
-        # Left to itself, structlog prints tracebacks with all local variables: the URL's password would be among them.
+        # By default, structlog prints tracebacks with all local variables, which would reveal the URL's password.
         log_as_a_library()
         self._state = open_backend(url)
         self._variables = Variables(self._state, app.variables if app is not None else {}, writer)
@@ -118,7 +118,7 @@ class VariablesAt:
 
     def _forget(self) -> None:
         if self._seen is not None:
-            with contextlib.suppress(ValueError):  # an asynchronous fixture ends in another context, which never saw it
+            with contextlib.suppress(ValueError):  # an async fixture may exit in a different context
                 variables_here.reset(self._seen)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:

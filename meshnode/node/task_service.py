@@ -119,7 +119,7 @@ class TaskService:
                     self._offer(self._offered)
                 except MeshError as error:
                     log.error("failed to advertise this node's programs", error=str(error))
-        versions = self._pool.versions  # several only while new workers take over, none while there is no worker
+        versions = self._pool.versions  # several during a reload, none without a worker
         if self._on_version is not None and len(versions) == 1 and versions[0] != self._version:
             self._version = versions[0]
             self._on_version(self._version)
@@ -266,7 +266,7 @@ class TaskService:
             with applying_cache_option(message.run_id, message.options):
                 result = await (running if span is None else await_within(span, running))
         except NoWorker as error:
-            raise Unreachable(str(error)) from None  # the task is not to blame: let another node have it
+            raise Unreachable(str(error)) from None  # not the task's fault: retry on another node
         finally:
             self.advertise()
         if span is not None:

@@ -88,7 +88,7 @@ class App:
         self._lm: Callable[[], Any] | None = None
         self._module: str = sys._getframe(1).f_globals.get("__name__", "__main__")
         self._loaded_from: str | None = None
-        self._name: str | None = None  # of the variable that holds it in a notebook
+        self._name: str | None = None  # the name of the notebook variable that holds the app
 
     def program(
         self,
@@ -394,7 +394,7 @@ def _load_in_thread(location: str, folder: Path | None) -> Future[App]:
 
     def load() -> None:
         own = asyncio.new_event_loop()
-        asyncio.set_event_loop(own)  # as the main thread has one, for `get_event_loop()` and `nest_asyncio.apply()`
+        asyncio.set_event_loop(own)  # like the main thread, for `get_event_loop()` and `nest_asyncio.apply()`
         try:
             with _ignore_signal_handlers():
                 app = load_app(location, folder)
@@ -406,7 +406,7 @@ def _load_in_thread(location: str, folder: Path | None) -> Future[App]:
             own.close()
 
     loaded.set_running_or_notify_cancel()  # an import cannot be cancelled
-    threading.Thread(target=load, name="load-app", daemon=False).start()  # the app's threads inherit that
+    threading.Thread(target=load, name="load-app", daemon=False).start()  # app threads inherit daemon=False
     return loaded
 
 
@@ -472,7 +472,7 @@ def _at(error: BaseException) -> str:
 
 
 def _source_location(value: Any) -> str:
-    function = getattr(value, "function", value)  # a tool's own
+    function = getattr(value, "function", value)  # unwrap a Tool
     code = getattr(inspect.unwrap(function) if callable(function) else function, "__code__", None)
     return f"{Path(code.co_filename).name}:{code.co_firstlineno}" if code is not None else ""
 

@@ -31,7 +31,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
     def work() -> None:
         try:
             outcome.set_result(context.run(run))
-        except BaseException as error:  # exit() and an interrupt, too: the caller's thread raises it
+        except BaseException as error:  # includes SystemExit; re-raised in the caller's thread
             outcome.set_exception(error)
 
     thread = threading.Thread(target=work, name=f"program {program}", daemon=True)
@@ -39,7 +39,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
     try:
         return outcome.result(declared.timeout_s)
     except BaseException as error:
-        if not outcome.done():  # late, or Ctrl-C
+        if not outcome.done():  # timed out, or Ctrl-C
             raise_in_thread(thread, _Abandoned)
             if isinstance(error, TimeoutError):
                 raise run_timeout_error(program, declared.timeout_s, declared) from None

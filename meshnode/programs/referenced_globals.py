@@ -25,7 +25,7 @@ class ReferencedGlobals:
         self.functions: list[types.FunctionType] = []
         self._names: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, value)
         self._seen: set[int] = set()
-        # An app that is installed is the user's own, too.
+        # The app's packages count as user code even if they are installed.
         self._homes = {str(getattr(start, "__module__", "")).partition(".")[0] for start in starts} - _LIBRARY_PACKAGES
         for start in starts:
             self._follow(start, makes=True)
@@ -101,7 +101,7 @@ def _written(function: types.FunctionType) -> Iterator[tuple[dict[str, Any], str
 def _content(cell: types.CellType) -> Any:
     try:
         return cell.cell_contents
-    except ValueError:  # it has none yet
+    except ValueError:  # the cell is still empty
         return None
 
 

@@ -210,7 +210,7 @@ def builders_of(declared: Ecosystem, path: str | None = None) -> Iterator[tuple[
 
 def _builder_of(function: Callable[..., Any]) -> Callable[[], Any]:
     if inspect.isclass(function):
-        return function  # its objects are the program
+        return function  # a class is its own builder
 
     def build() -> Any:
         return function

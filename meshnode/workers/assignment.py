@@ -119,7 +119,7 @@ class Assignment:
                     continue
                 queue = self._queue_of(job)
             queue[job] = None
-            queue.move_to_end(job, last=False)  # it has waited before
+            queue.move_to_end(job, last=False)  # to the front, since it has already waited
         return given_up
 
     def _queue_of(self, job: int) -> OrderedDict[int, None]:

@@ -59,7 +59,7 @@ class _LazyHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Configure logging, then forward the record."""
         root = logging.getLogger()
-        if self in root.handlers:  # else another thread has come first
+        if self in root.handlers:  # otherwise another thread already did this
             root.removeHandler(self)
             self._configure()
         root.handle(record)

@@ -225,7 +225,7 @@ class ProcessWorker:
     def _wait(self) -> None:
         # This reaps the worker early. Its pid is still not reused while anything is left in its process group.
         self._process.wait()
-        with contextlib.suppress(RuntimeError):  # the loop is closed: so is the pool
+        with contextlib.suppress(RuntimeError):  # the loop, and so the pool, is already closed
             self._loop.call_soon_threadsafe(self.reap)
 
 

@@ -201,7 +201,7 @@ def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] 
     if _takes_state(instance):
         return values
     if set(values) <= {"variables"}:
-        return None  # the session has them
+        return None  # variables are passed through the session
     raise AppError(f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`")
 
 

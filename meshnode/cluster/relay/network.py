@@ -149,7 +149,7 @@ class RelayNetwork:
         try:
             return await self._carrier.resolve(address)
         except ConfigError:
-            # The gossip socket is bound to loopback or to another address family, which a relay does not mind.
+            # The gossip socket is bound to loopback or to another address family, which is irrelevant with a relay.
             needs_no_socket = self._policy.outbound_only or self._membership.me.role == "client"
             if not needs_no_socket or isinstance(self._envelope, PlainEnvelope):
                 raise

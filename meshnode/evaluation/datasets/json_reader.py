@@ -79,7 +79,7 @@ class _JsonValueReader:
         # Start small, because an array may be one huge line.
         self._buffer = text.read_line(64 * 1024)
         self._at = 0
-        self._line = 1  # of `_at`
+        self._line = 1  # line number at `_at`
         self._began = 1  # line where the last value started
         self._in_lines = True
         self.on_new_line = False

@@ -99,6 +99,6 @@ def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> 
 
 def pause_s(reply: TaskReply) -> float | None:
     """Return the backoff for a retryable program error, or None if the reply is final."""
-    if reply.error is None or reply.prediction:  # with a prediction it was the metric that raised
+    if reply.error is None or reply.prediction:  # if there is a prediction, the error came from the metric
         return None
     return PAUSES_S.get(category_of_name(reply.error.type).helps)

@@ -58,7 +58,7 @@ class NodeCapacity:
         self.held = 0  # invariant: the number of live calls whose node is this one
         self.window = 0  # invariant: 1 <= window <= full, once seen
         self.ready = False  # gossip believes it alive
-        self.present = False  # a candidate at all: known, alive or suspect, has the program
+        self.present = False  # eligible: it is known, alive or suspect, and has the program
         self.incapable: MeshError | None = None  # why it cannot run the program; reset only when it rejoins
         self.blocked_until = 0
         self.failures = 0  # consecutive

@@ -427,7 +427,7 @@ class Plan:
         late_after = max(limits.hedge_least_ticks, int(limits.hedge_factor * p95_s / limits.tick_s))
         for call, held in self._calls.items():
             if held.sent_at > self._now - late_after:
-                break  # calls are in the order sent: all that follow are younger
+                break  # calls are in the order sent: all that follow are more recent
             if held.example.hedged:
                 continue
             if self.waiting and self.hedges + len(self._late) + 1 > limits.hedge_share * self.sends:

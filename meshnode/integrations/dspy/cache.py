@@ -113,7 +113,7 @@ class MeshCache(Cache):
     def _key(self, request: dict[str, Any], ignored: list[str] | None) -> bytes | None:
         if not self.enable_memory_cache and not self.enable_disk_cache:
             return None
-        with contextlib.suppress(Exception):  # as Cache does with a request that has no key
+        with contextlib.suppress(Exception):  # like DSPy's Cache, skip requests that cannot be hashed
             return hashlib.sha256(VERSION + self.own.cache_key(request, ignored).encode()).digest()
         return None
 

@@ -38,7 +38,7 @@ from meshnode.integrations.dspy import exact_types
 MAX_DEPTH = 60
 
 _JSON = (str, int, float, bool, type(None))
-_NEVER = frozenset({"Tool"})  # it holds a function
+_NEVER = frozenset({"Tool"})  # not serializable, because it holds a function
 TOOL = "tool "  # key prefix for tools; the space prevents clashes with class names
 
 #: The allowed classes and the program's tools, by wire name.

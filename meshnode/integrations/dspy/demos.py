@@ -50,7 +50,7 @@ def take(data: bytes) -> tuple[bytes, list[Any] | None, BootstrapOptions | None]
     with contextlib.suppress(ValueError, RecursionError):  # malformed JSON is reported when the state is applied
         state = json.loads(data)
         if isinstance(state, dict):
-            # A bare dspy.Predict's own state is flat and has demos, too, and always a signature.
+            # A bare dspy.Predict's state also has top-level demos; its signature distinguishes it.
             shown = state.pop("demos") if isinstance(state.get("demos"), list) and "signature" not in state else None
             wanted = state.pop(BOOTSTRAP, None)
             if shown is not None or wanted is not None:
@@ -118,7 +118,7 @@ class BootstrappedProgram:
             metric=metric, metric_threshold=self._options.threshold, max_labeled_demos=0, max_errors=1
         )
         with self._context():
-            # The steps of its `compile`, for one example and without its progress bar.
+            # Perform the steps of the optimizer's `compile` for one example, without its progress bar.
             self._prepare(optimizer, self._module, self._teacher)
             self._map_predictors(optimizer)
             optimizer.name2traces = {name: [] for name in optimizer.name2predictor}

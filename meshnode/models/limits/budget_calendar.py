@@ -61,7 +61,7 @@ def period_of(ledger: Ledger, account: str, number: int) -> int:
     """Convert a day or month number to the account's ledger period."""
     period = ledger.period(account, number)
     known = ledger.get(account)
-    # A clock that was set back does not bring yesterday's budget back.
+    # Setting the clock back must not reopen the previous period's budget.
     return period + 1 if number and known is not None and period + 1 in known.periods else period
 
 

@@ -182,7 +182,7 @@ class _LimitedBackend:
             profile = profile_of(call) if admission is None else admission.profile
             counted = msgspec.structs.replace(usage, prompt=usage.prompt or self._estimator.prompt(profile))
             if profile.is_background:
-                counted.completion = self._estimator.longest_output(profile)  # it continues unobserved
+                counted.completion = self._estimator.longest_output(profile)  # the real output is never seen
         cost = None if self._price is None else self._price.of(counted)
         self._estimator.remember_response(usage)
         if admission is not None:

@@ -24,8 +24,8 @@ from meshnode.models.request_types import Answer, Call, Origin
 
 SAMPLE_SIZE = 20
 CHECK_INTERVAL_S = 600.0
-WARMUP_INTERVAL_S = 0.2  # between the first ones
-MOST_EXAMPLES = 1000  # of a file; the rest is not looked at
+WARMUP_INTERVAL_S = 0.2  # interval between the initial checks
+MOST_EXAMPLES = 1000  # per file; further examples are ignored
 #: Example fields that may hold the prompt, in order of preference.
 QUESTIONS = ("messages", "question", "prompt", "input", "text")
 

@@ -65,7 +65,7 @@ def tune_models(
         nonlocal offered
         if offered is None:
             if not models.own:
-                return {}  # most nodes offer none, now and later
+                return {}  # most nodes never offer a model
             offered = ModelBindings(controllers, models, metrics, supervisor)
         return offered()
 

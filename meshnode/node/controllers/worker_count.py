@@ -29,7 +29,7 @@ class WorkerCountController:
 
     def __init__(self, demand: DemandForecast | None = None) -> None:
         self.demand = demand or DemandForecast()
-        self._most_needed: list[tuple[float, int]] = []  # of the last QUIET_S: (when, workers), falling
+        self._most_needed: list[tuple[float, int]] = []  # (time, workers) within QUIET_S, decreasing
         self._since = 0.0
         self._full_since: float | None = None
 

@@ -52,7 +52,7 @@ QUORUM_CHECK_S = 0.25
 OPEN_S = 10.0  # how long opening a round waits for a leader
 ID_PREFIX = 24  # hex digits that a reopened round shares with the first
 MAX_CONCURRENT_ROUNDS = 4  # per node
-REMEMBERED = 10_000  # rounds; the log has dropped older ones long since
+REMEMBERED = 10_000  # rounds; far more than the log retains
 LOCAL_PART = 0.25  # fraction of the deadline reserved for local selection
 ROUND_TRIP_S = 1.0  # allowed for the round trip when delegating
 
@@ -351,7 +351,8 @@ class Demos:
                 round_id=task.round_id, program=task.program, phase="invited", spoken=len(found), estimated_runs=runs
             )
         )
-        # A larger mesh never falls back to a crash-tolerant round, which a liar could bring about by silencing others.
+        # A larger mesh never falls back to a crash-tolerant round: a dishonest node could force that by silencing
+        # others.
         size = sum(one.state != "left" and task.program in one.programs for one in self._mesh.members())
         needed = BYZANTINE_VALIDATORS if size >= BYZANTINE_VALIDATORS else MIN_VALIDATORS
         if len(found) < needed:

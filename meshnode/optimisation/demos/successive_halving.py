@@ -16,8 +16,8 @@ from typing import NamedTuple
 from meshnode.optimisation.demos.scoring_contexts import groups_of, useful_runs
 
 MAX_STAGES = 3
-MIN_GROUPS = 2  # of k candidates in a stage, so that the final choice still has alternatives
-RUN_SHARE = 0.48  # of the runs that would score all candidates alike
+MIN_GROUPS = 2  # groups of k candidates per stage, so that the final choice still has alternatives
+RUN_SHARE = 0.48  # fraction of the runs needed to score all candidates equally often
 
 
 class Stage(NamedTuple):

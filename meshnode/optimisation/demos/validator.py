@@ -175,7 +175,7 @@ class Validator:
         the_round = state.round
         if signed.reveal is None:
             merged = state.merged
-            if not the_round.f:  # nobody is assumed to lie, so identical runs would add nothing
+            if not the_round.f:  # all validators are trusted, so identical runs would add nothing
                 self.bench.seed = f"{self.task.round_id}/{self.me}"
             scores = await self.score(merged, state.rules.k)
             reveal = Reveal(self.me, set_digest(merged), scores, secrets.token_bytes(SALT_BYTES))

@@ -62,7 +62,7 @@ class ShapeCache:
         kind = type(value)
         if kind in (tuple, frozenset) and ATOMIC.issuperset(map(type, value)):
             return Shape.PLAIN
-        self._shapes[id(value)] = Shape.OTHER  # it may hold itself
+        self._shapes[id(value)] = Shape.OTHER  # provisional, in case the value contains itself
         if kind is list:
             shape = self._classify_items(value)
         elif kind is dict:

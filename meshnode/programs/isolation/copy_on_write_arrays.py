@@ -15,7 +15,7 @@ from typing import Any
 
 _PAGEMAP = "/proc/self/pagemap"  # eight bytes a page; see Documentation/admin-guide/mm/pagemap.rst of Linux
 _ENTRY = 8
-_FILE_SHIFT = 61  # the page is the file's, not a copy of our own
+_FILE_SHIFT = 61  # set if the page is file-backed rather than a private copy
 _THERE_SHIFT = 62  # this bit and the next: swapped out, present
 
 

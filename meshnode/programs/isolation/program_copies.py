@@ -36,7 +36,7 @@ from meshnode.programs.isolation.copy_on_write_arrays import SharedArray, share
 LARGE = 1024 * 1024  # minimum size in bytes for copy-on-write mapping
 
 _INSTALLED = ("/site-packages", "/dist-packages", "\\site-packages")
-_HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class that a class statement made
+_HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class created at run time
 
 _copied_also: set[type] = {types.SimpleNamespace}
 
@@ -57,7 +57,7 @@ class Built:
 
     def __init__(self, made: Any, *, package: str = "") -> None:
         self.package = package.partition(".")[0]
-        self.arrays: dict[int, tuple[Any, SharedArray]] = {}  # by its id, the array that stands for it in the program
+        self.arrays: dict[int, tuple[Any, SharedArray]] = {}  # (array in the program, storage) by array id
         self.records: ShapeCache | None = None  # empty: cached facts about `made` are invalid once it is freed
         self.program = _Copier(self, maps=True).copy(made)
         self._look_for_records(None)
@@ -202,7 +202,7 @@ class _Copier:
             is_same = all(map(is_, copied.values(), attributes.values()))
             made.__dict__.update(copied)
         for slot in slots_of(kind):
-            with contextlib.suppress(AttributeError):  # one that was never set
+            with contextlib.suppress(AttributeError):  # the slot is unset
                 held = slot.__get__(value)
                 copied_held = self.copy(held)
                 is_same &= copied_held is held

@@ -98,7 +98,7 @@ def _put(at: Any, last: Step, verb: str, *values: Any) -> None:
             held.update(values[0])
             for key in values[1]:
                 held.pop(key, None)
-        case "plus", int() | float() if held != values[0]:  # another call has changed it, too: both count
+        case "plus", int() | float() if held != values[0]:  # another call changed it too: apply both deltas
             _set(at, last, held + values[1] - values[0])
         case "plus", _:
             _set(at, last, values[1])
@@ -153,7 +153,7 @@ class _Differ:
             yield path, before, now  # other values are replaced at every path
         elif kind is tuple:
             found = list(self.within(before, now, path))
-            if any(len(inner) == len(path) + 1 for inner, _, _ in found):  # an item itself: no tuple can be changed
+            if any(len(inner) == len(path) + 1 for inner, _, _ in found):  # an item changed, and tuples are immutable
                 yield path, before, now
             else:
                 self._seen.add((id(before), id(now)))
@@ -183,7 +183,7 @@ class _Differ:
         """Whether two values of one type are equal, ignoring their children."""
         kind: Any = type(before)
         if kind in ATOMIC:
-            return bool(before == now or (before != before and now != now))  # nan is not itself
+            return bool(before == now or (before != before and now != now))  # NaN != NaN
         if isinstance(before, type):
             return _is_same_class(before, now)
         if kind in (list, tuple):
@@ -228,7 +228,7 @@ def _children(value: Any) -> dict[Step, Any]:
     # Take a snapshot, because another thread may be mutating the program.
     found = {("attribute", name): item for name, item in list(getattr(value, "__dict__", {}).items())}
     for slot in slots_of(kind):
-        with contextlib.suppress(AttributeError):  # one that was never set
+        with contextlib.suppress(AttributeError):  # the slot is unset
             found["attribute", slot.__name__] = slot.__get__(value)
     return found
 
@@ -266,5 +266,5 @@ def _is_same_array(before: Any, now: Any) -> bool:
 def _equals(before: Any, now: Any) -> bool:
     try:
         return bool(before == now)
-    except Exception:  # a library's own idea of equality
+    except Exception:  # a library's __eq__ may raise
         return False

@@ -9,7 +9,7 @@ import msgspec
 
 from meshnode.errors import AppError, MeshTimeout
 
-BUILD_TIMEOUT_S = 120.0  # a first run also builds the program, which may import much
+BUILD_TIMEOUT_S = 120.0  # a first run also builds the program, which may involve slow imports
 MAX_TIMEOUT_S = 7 * 86400.0
 
 

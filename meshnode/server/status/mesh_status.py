@@ -182,7 +182,7 @@ class LiveMeshStatus:
 
     def _put_members(self, *, late: bool = False) -> list[Member]:
         members = self._node.members()
-        # Every script and many commands join as clients, so their comings and goings would bury those of the nodes.
+        # Omit clients: every script and many commands join as one, which would crowd out the nodes' changes.
         self._history.observe([member for member in members if member.role == "node"], late=late)
         shown = [member for member in members if member.role == "node" or member.state in ("alive", "suspect")]
         self._put("members", [_describe(member) for member in shown])

@@ -420,7 +420,7 @@ class Replica:
 
     def _apply(self, effect: Apply) -> None:
         machine, first, entries = self.machine, effect.first_index, effect.entries
-        if first > machine.index and not any(map(_kind, entries)):  # nearly always
+        if first > machine.index and not any(map(_kind, entries)):  # the common case
             data = list(map(_data, entries))
             answers, changes = machine.apply_all(first, data)
             # Fast path: every result is already encoded.

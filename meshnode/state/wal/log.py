@@ -262,7 +262,7 @@ class WriteAheadLog:
             error: Exception | None = None
             try:
                 self._size = self._files.write(batch)
-            except Exception as caught:  # whatever it is, the log can't be trusted after it
+            except Exception as caught:  # after any error, the log cannot be trusted
                 error = caught
             loop.call_soon_threadsafe(self._written, error)
 

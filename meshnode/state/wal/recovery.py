@@ -222,7 +222,7 @@ def _read_segment(
     if end == 0 and not newest:
         raise LogDamaged(path, 0, "the segment is empty, but segments follow it")
     if end == 0 and number > 1 and not state.segments:
-        # Segments are dropped only when the one after them is durable, header and all.
+        # A segment is removed only after the next one's header is durable.
         raise LogDamaged(path, 0, "the only segment has no header")
     if end > 0:
         state.last_sequence = sequence

@@ -65,7 +65,7 @@ class WriteSequencer:
             self._queued.append((effect, on_done))
             if not self.is_adopting:
                 self._proceed()
-        else:  # nearly always
+        else:  # the common case
             self._write(effect, on_done)
 
     def store_chunk(self, effect: StoreChunk) -> None:

@@ -292,7 +292,7 @@ class EcosystemCalls:
         self, group: Group, call: _Call, reply: TaskReply | None, failure: MeshError | None, seconds: float
     ) -> None:
         monitor = group.role(MONITOR)
-        if monitor is None or (reply is None and failure is None):  # cancelled: nobody waits
+        if monitor is None or (reply is None and failure is None):  # the call was cancelled
             return
         if len(self._watched) >= MAX_WATCHED:
             self._skip(f"{group.name}.{MONITOR}", Overloaded("the monitor cannot keep up"))
