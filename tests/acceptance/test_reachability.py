@@ -97,6 +97,18 @@ def test_a_laptop_follows_its_network_to_a_new_address_to_nat_and_back(site: Sit
     assert "10.77.99.1" not in (site.lab.folder / "b.log").read_text()
 
 
+def test_a_box_whose_relay_falls_silent_switches_to_a_member_that_is_not_its_seed(site: Site) -> None:
+    site.add_nat("box", "10.77.0.9")  # UDP gets out, so only the dial-back check reveals the NAT
+    site.start_and_wait("a")
+    site.start_and_wait("b", *SEED)
+    site.start_and_wait("box", *SEED)
+    site.wait_together("a", "b", "box")
+    assert site.network("box")["outbound_only"].startswith("a cannot connect to this node on TCP 192.168.1.2:7701")
+    site.sh("a", "ip link set eth0 down")
+    wait_for_address(site, "b", "box", f"{site.lab.members('b')['b']['node_id']}.invalid:7700")
+    site.wait_together("b", "box")
+
+
 def test_a_founder_that_guessed_the_wrong_interface_is_corrected_by_its_first_joiner(site: Site) -> None:
     site.sh("a", "ip link add docker0 type bridge; ip address add 10.77.99.1/24 dev docker0; ip link set docker0 up")
     site.sh("a", "ip route add default dev docker0")

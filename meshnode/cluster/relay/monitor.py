@@ -83,6 +83,7 @@ class AddressMonitor:
         self._relay = relay
         self._uplink = uplink
         self._last_seed = ANY_HOST
+        self._switching = asyncio.Lock()  # an isolated node retries its seeds while `run` looks for a relay
         self.direct = DirectAddress(membership.me.address, membership.me.channels)
         self.reason = FORCED if policy.outbound_only else ""
 
@@ -154,7 +155,8 @@ class AddressMonitor:
     async def run(self) -> None:
         """Repeat the check periodically, when the route to the mesh changes, and when peers cannot reach this node."""
         if self._policy.outbound_only:
-            self._uplink.start()
+            async with self._switching:
+                self._uplink.start()
             return
         if is_loopback(self.direct.host) and not (self._policy.may_move or self.reason):
             return
@@ -269,25 +271,27 @@ class AddressMonitor:
         return hosts[0], first
 
     def _move(self, host: str) -> None:
-        if host != self.direct.host:
+        if host != self.direct.host and not self.reason:
             log.warning("this machine's address changed", was=self.direct.address, host=host)
             self.direct = self.direct.at(host)
             self._membership.advertise(*self.direct, outbound_only=False)
             self._membership.reconnect()
 
     async def _become_direct(self, host: str) -> None:
-        await self._uplink.stop()
-        self.direct, self.reason = self.direct.at(host), ""
-        self._membership.advertise(*self.direct, outbound_only=False)
+        async with self._switching:
+            await self._uplink.stop()
+            self.direct, self.reason = self.direct.at(host), ""
+            self._membership.advertise(*self.direct, outbound_only=False)
 
     async def _become_outbound_only(self, endpoint: str, reason: str) -> None:
-        # Two nodes that each took the other as their relay would both be unreachable.
-        self._relay.is_available = False
-        try:
-            await self._uplink.attach(endpoint)
-        finally:
-            self._relay.is_available = True
-        self.reason = reason
+        async with self._switching:
+            # Two nodes that each took the other as their relay would both be unreachable.
+            self._relay.is_available = False
+            try:
+                await self._uplink.attach(endpoint)
+            finally:
+                self._relay.is_available = True
+            self.reason = reason
         is_expected = reason == FORCED or self._membership.me.role == "client"
         (log.info if is_expected else log.warning)("this node is outbound-only", relay=endpoint, reason=reason)
 

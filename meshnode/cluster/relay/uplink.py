@@ -70,8 +70,15 @@ class Uplink:
 
     async def attach(self, endpoint: str) -> None:
         """Open a session with the relay at "host:port", and keep one open from then on. Raises OSError."""
+        was_active = self.is_active
         await self.stop()
-        self._maintaining = asyncio.create_task(self._maintain(await self._open_session(endpoint)))
+        try:
+            session = await self._open_session(endpoint)
+        except BaseException:
+            if was_active:
+                self.start()
+            raise
+        self._maintaining = asyncio.create_task(self._maintain(session))
         self._attached(Route(self.relay, self.handle))
 
     def start(self) -> None:

@@ -138,6 +138,17 @@ async def test_a_member_reports_a_lost_relay_and_returns_after_being_declared_de
         await request(server, box, "inference")
 
 
+async def test_a_failed_join_does_not_stop_a_member_from_reconnecting(nodes: Nodes) -> None:
+    server = await nodes.start("server")
+    box = await nodes.start("box", outbound_only=True)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(ConnectionRefusedError):
+            await box._parts.network._uplink.attach(f"127.0.0.1:{closed.getsockname()[1]}")
+    await until(lambda: box.health()["network"]["status"] == "ok", "a new session")
+    await request(server, box, "inference")
+
+
 async def test_an_outbound_only_seed_refers_joiners_to_its_relay(nodes: Nodes) -> None:
     server = await nodes.start("server")
     laptop = await nodes.start("laptop", outbound_only=True)
