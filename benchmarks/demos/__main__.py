@@ -25,6 +25,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="two seeds, 4 and 7 validators, no chart")
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--k", type=int, nargs="+", default=KS, help="how many demos are chosen")
+    parser.add_argument("--train", type=int, default=halving.TRAIN, help="training examples, for halving")
     parser.add_argument("--only", choices=("study", "tuning", "halving", "figures", "sockets"))
     parser.add_argument("--chart", type=Path, default=Path("docs/demos.svg"))
     options = parser.parse_args()
@@ -37,8 +38,8 @@ def main() -> None:
                 found = list(pool.map(partial(study.tune_seed, k=k), (TUNED_ON + seed for seed in seeds)))
                 print(f"\n{study.tuning(found, k)}", flush=True)
         if "halving" in wanted:
-            for k in halving.KS:
-                pairs = list(pool.map(partial(halving.run_seed, k=k), seeds))
+            for k in halving.KS if options.k is KS else ks:
+                pairs = list(pool.map(partial(halving.run_seed, k=k, size=options.train), seeds))
                 print(f"\n{halving.report(pairs, k)}", flush=True)
         if "study" in wanted:
             panels: dict[int, list[study.Seed]] = {}

@@ -39,6 +39,8 @@ SESSION_SETTING = "_mesh_session"
 #: The number of nested tool calls above this code.
 tool_depth: ContextVar[int] = ContextVar("tool_depth", default=0)
 _DEPTH = "tool-depth"
+#: The run that pays for the model requests of a metric in the caller's process.
+scored_run: ContextVar[str] = ContextVar("scored_run", default="")
 
 
 def next_tool_depth(tool: str) -> int:

@@ -17,6 +17,7 @@ from functools import cache, partial
 from typing import Any
 
 from meshnode.core.import_hooks import when_imported
+from meshnode.core.task_context import scored_run
 from meshnode.errors import ConfigError
 from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, running_here, worker_gateway_address
 
@@ -119,8 +120,8 @@ def charging_to(run: str) -> Iterator[None]:
 
 
 def named_run() -> str:
-    """Return the run of the innermost `charging_to`, or ""."""
-    return next(reversed(_named_runs), "")
+    """Return the run of the innermost `charging_to`, or else of the metric that is running, or ""."""
+    return next(reversed(_named_runs), "") or scored_run.get()
 
 
 def register(reach: GatewayAddress) -> None:

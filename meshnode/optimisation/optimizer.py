@@ -19,9 +19,10 @@ import msgspec
 import structlog
 
 from meshnode.core.serialization import pack
+from meshnode.core.task_context import scored_run
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
-from meshnode.evaluation.budget import account_of_run, budget_limit, within_budget
+from meshnode.evaluation.budget import account_of_run, budget_limit, used_up, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples, read_all
@@ -312,6 +313,7 @@ class Optimizer:
             tags=plan.tags,
             task_timeout_s=plan.task_timeout_s,
             retry_timeouts=False,
+            retry_failed=callable(plan.metric),  # on resume, repeat the rows whose judge ran out of budget
             wait_out_outages=plan.wait_out_outages,
             keep_results=bool(candidate.collect),
             run_id=self._run_id,
@@ -323,11 +325,16 @@ class Optimizer:
         )
         journal = None if self._history is None else self._history.journal(number)
         failures: list[Row] = []
+        scored_run.set(self._run_id)  # each trial is a task with its own context, which the metric's threads copy
 
         def on_row(row: Row) -> None:
             self._note(row, candidate)
-            if row.error is not None and not failures:
+            if row.error is None:
+                return
+            if not failures:
                 failures.append(row)
+            if (error := used_up(row.error.message)) is not None:
+                raise error  # a judge in this process was refused, so the trial's score would be too low
 
         evaluation = Evaluation(self._mesh, self._program, over, settings, on_row=on_row, run=journal)
         try:

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+import meshnode
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.model import Model
 
@@ -82,6 +83,19 @@ def test_trials_and_resumptions_share_the_cap(mesh):
     assert 0.30 < round(second["spent"]["usd"], 2) <= 0.40
     assert len(second["trials"]) > len(first["trials"])
     assert "is used up" in cluster.meshnode(*line, "--budget-usd=0.02", check=False).stderr, "not even the base fits"
+
+
+def test_a_judge_in_the_callers_process_counts(mesh):
+    cluster, model = mesh
+    before = model.total
+    with meshnode.connect(cluster.nodes[0].seed) as client:
+
+        def judge(_example, _prediction):
+            return bool(client.models.chat("reflect", "Is it right?", max_tokens=1).text)
+
+        found = client.optimize("qa", cluster.folder / "dev.jsonl", metric=judge, budget_usd=0.2, keep=False)
+    assert not found.complete
+    assert model.total - before <= 20
 
 
 def test_a_detached_optimisation_pauses_at_the_cap(mesh):
