@@ -14,6 +14,7 @@ from meshnode.server.gateway.error_formats import Refused, status_of
 from meshnode.server.http_protocol import client_of
 
 BODY_TIMEOUT_S = 120.0
+MIN_BYTES_PER_S = 64 * 1024  # extends the timeout of a large body, such as an app pushed over a slow link
 BODY_SILENCE_S = 20.0
 
 
@@ -37,14 +38,15 @@ async def receive_body(scope: Scope, receive: Receive, admission: Admission, lim
     length = int(dict(scope["headers"]).get(b"content-length", 0))
     _reserve(admission, length, limit)
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + BODY_TIMEOUT_S
+    timeout_s = max(BODY_TIMEOUT_S, length // MIN_BYTES_PER_S)
+    deadline = loop.time() + timeout_s
     parts, size = [], 0
     while True:
         try:
             async with asyncio.timeout_at(min(deadline, loop.time() + BODY_SILENCE_S)):
                 message = await receive()
         except TimeoutError:
-            limits = f"{BODY_TIMEOUT_S:g} s, without pauses of {BODY_SILENCE_S:g} s"
+            limits = f"{timeout_s:g} s, without pauses of {BODY_SILENCE_S:g} s"
             raise Refused("too_slow", f"the body must arrive within {limits}") from None
         if message["type"] == "http.disconnect":
             raise InvalidInput("the client disconnected before it had sent the body")
