@@ -62,7 +62,7 @@ async def test_reports_wait_reason_and_retry_time(
     meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = served.mesh._node
-    monkeypatch.setattr(node.models._dispatcher, "patience", ModelRetryPolicy(total_s=4))
+    monkeypatch.setattr(node.models._dispatcher, "retry_policy", ModelRetryPolicy(total_s=4))
     served.server.answer_by(whole(429, {"error": {"message": "Rate limit reached"}}))
     waiting, error = (await meshnode.run("ask", "small", "Hi")).err.splitlines()
     assert waiting == f"waiting: small on {node.name} refuses calls (429: Rate limit reached)"
