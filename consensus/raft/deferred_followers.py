@@ -64,10 +64,10 @@ def _choose(state: State, more: int) -> None:
     if is_changing or not state.settings.reserve_ticks:
         return
     spread(state)
-    life_of, progress = configuration.epoch_of, leadership.progress
+    epoch_of, progress = configuration.epoch_of, leadership.progress
     others = [node for node in configuration.voters if node != state.id]
     # skip voters that lost their log
-    others = [node for node in others if progress[node].life in (None, life_of[node])]
+    others = [node for node in others if progress[node].life in (None, epoch_of[node])]
     others.sort(key=lambda node: (-progress[node].match_index, node not in leadership.prompt))
     needed = len(configuration.voters) // 2 + more
     leadership.prompt = tuple(others[:needed])

@@ -36,12 +36,12 @@ def reached(state: State, own: int, value_of: Callable[[Progress], int]) -> int:
 def _reached_by(state: State, voters: Iterable[Voter], own: int, value_of: Callable[[Progress], int]) -> int:
     progress, me = (state.leadership or require_leadership(state)).progress, state.id
     values = []
-    for node, life in voters:
+    for node, epoch in voters:
         if node == me:
-            values.append(own if life == state.life else NEVER)
+            values.append(own if epoch == state.life else NEVER)
         else:
             peer = progress.get(node)
-            values.append(value_of(peer) if peer is not None and peer.life in (None, life) else NEVER)
+            values.append(value_of(peer) if peer is not None and peer.life in (None, epoch) else NEVER)
     return middle(values)
 
 

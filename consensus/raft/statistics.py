@@ -39,7 +39,7 @@ class Statistics(msgspec.Struct, frozen=True):
 def describe(state: State) -> Statistics:
     """Collect the node's current statistics."""
     progress = state.leadership.progress if state.leadership else {}
-    life_of = state.configuration.epoch_of
+    epoch_of = state.configuration.epoch_of
     return Statistics(
         role=state.role,
         term=state.term,
@@ -57,7 +57,7 @@ def describe(state: State) -> Statistics:
                 peer.mode,
                 state.now - peer.contact_at,
                 len(peer.window),
-                peer.life is not None and peer.life != life_of.get(node, peer.life),
+                peer.life is not None and peer.life != epoch_of.get(node, peer.life),
             )
             for node, peer in progress.items()
         },

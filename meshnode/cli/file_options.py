@@ -33,15 +33,15 @@ def config_files(config: Config | None) -> list[Path | None]:
     return [find_file(None), *(value for _, value in config if isinstance(value, Path))]
 
 
-def read_object(path: Path, called: str, error: type[MeshError]) -> dict[str, Any]:
+def read_object(path: Path, label: str, error: type[MeshError]) -> dict[str, Any]:
     """Read a JSON object, such as a program's state, from a file. Raises `error`."""
     from meshnode.core.text.text_files import read_text
     from meshnode.evaluation.datasets.json_reader import STRICT
 
     try:
-        value = STRICT.decode(read_text(path, called=called, error=error))
+        value = STRICT.decode(read_text(path, called=label, error=error))
     except (ValueError, RecursionError) as problem:
-        raise error(f"{called} {path}: {problem}; it must hold one JSON object") from None
+        raise error(f"{label} {path}: {problem}; it must hold one JSON object") from None
     if not isinstance(value, dict):
-        raise error(f"{called} {path} does not hold a JSON object")
+        raise error(f"{label} {path} does not hold a JSON object")
     return value

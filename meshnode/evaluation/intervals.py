@@ -110,16 +110,16 @@ def _sign_flip_test(changes: Sequence[float], rng: random.Random) -> float:
     scale = max(map(abs, changes))
     steps = [round(one / scale * 1e12) for one in changes]
     observed = abs(sum(steps)) - len(steps)  # allows for the rounding
-    ways = Counter({0: 1})
+    sum_counts = Counter({0: 1})
     for step in steps:
-        ways = Counter({total + step: count for total, count in ways.items()}) + Counter(
-            {total - step: count for total, count in ways.items()}
+        sum_counts = Counter({total + step: count for total, count in sum_counts.items()}) + Counter(
+            {total - step: count for total, count in sum_counts.items()}
         )
-        if len(ways) > MAX_SUMS:
-            ways = Counter(sum(rng.choice((one, -one)) for one in steps) for _ in range(10 * RESAMPLES))
-            ways[sum(steps)] += 1
+        if len(sum_counts) > MAX_SUMS:
+            sum_counts = Counter(sum(rng.choice((one, -one)) for one in steps) for _ in range(10 * RESAMPLES))
+            sum_counts[sum(steps)] += 1
             break
-    return sum(count for total, count in ways.items() if abs(total) >= observed) / ways.total()
+    return sum(count for total, count in sum_counts.items() if abs(total) >= observed) / sum_counts.total()
 
 
 def _subsample_interval(

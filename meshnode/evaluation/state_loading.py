@@ -77,9 +77,9 @@ def _read(path: Path) -> bytes:
     return data
 
 
-def _object(data: bytes, called: str) -> dict[str, Any]:
+def _object(data: bytes, label: str) -> dict[str, Any]:
     try:
         value: dict[str, Any] = from_json(data, dict[str, Any])
     except UNDECODABLE as error:
-        raise InvalidInput(f"{called} is not a JSON object ({error})") from None
+        raise InvalidInput(f"{label} is not a JSON object ({error})") from None
     return value

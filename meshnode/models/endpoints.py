@@ -144,18 +144,18 @@ class Endpoint:
 
     def offer(self) -> Offer:
         """Return a fresh advertisement for this endpoint."""
-        figures = self.figures
+        stats = self.figures
         self._version = next_version(self._version)
         return Offer(
             self.name,
             self._version,
             self.state,
             self._throttle.advertised_places,
-            figures.in_flight,
-            round(figures.first_token_s * 1000, 1),
-            round(figures.tokens_s, 1),
-            figures.answered,
-            figures.failed,
+            stats.in_flight,
+            round(stats.first_token_s * 1000, 1),
+            round(stats.tokens_s, 1),
+            stats.answered,
+            stats.failed,
             self.settings.hedge,
             -1.0 if self._price is None else self._price.input,
             -1.0 if self._price is None else self._price.output,

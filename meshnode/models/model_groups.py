@@ -213,18 +213,18 @@ class ModelGroup:
 
     def offer(self) -> Offer:
         """Return a fresh advertisement for this group."""
-        figures = self.figures
+        stats = self.figures
         self._version = next_version(self._version)
         members = [offer for model in self.settings.any_of for offer in self._offers_of(model)]
         return Offer(
             self.name,
             self._version,
             places=self.settings.parallel,
-            in_flight=figures.in_flight,
-            first_token_ms=round(figures.first_token_s * 1000, 1),
-            tokens_s=round(figures.tokens_s, 1),
-            answered=figures.answered,
-            failed=figures.failed,
+            in_flight=stats.in_flight,
+            first_token_ms=round(stats.first_token_s * 1000, 1),
+            tokens_s=round(stats.tokens_s, 1),
+            answered=stats.answered,
+            failed=stats.failed,
             chooses=True,
             upstream=combined_upstream(members),
             timeout_s=sum(offer.timeout_s for offer in members),

@@ -108,18 +108,18 @@ class ServerPool:
 
     def offer(self) -> Offer:
         """Return a fresh advertisement for the servers together."""
-        offers, state, figures = [server.offer() for server in self.servers], self.state, self.figures
+        offers, state, stats = [server.offer() for server in self.servers], self.state, self.figures
         self._version = next_version(self._version)
         return msgspec.structs.replace(
             offers[0],
             version=self._version,
             state=state,
             places=sum(offer.places for offer in offers if offer.state == state),
-            in_flight=figures.in_flight,
-            first_token_ms=round(figures.first_token_s * 1000, 1),
-            tokens_s=round(figures.tokens_s, 1),
-            answered=figures.answered,
-            failed=figures.failed,
+            in_flight=stats.in_flight,
+            first_token_ms=round(stats.first_token_s * 1000, 1),
+            tokens_s=round(stats.tokens_s, 1),
+            answered=stats.answered,
+            failed=stats.failed,
             upstream=combined_upstream(offers),
             servers=len(offers),
             servers_failing=sum(offer.state == "failing" for offer in offers),

@@ -83,15 +83,15 @@ class NodeStateBackend:
 
     def health(self) -> dict[str, Any]:
         """Return the `/health` component; empty if all nodes store variables in the mesh."""
-        trouble = None if self.external is None or self.external.trouble is None else str(self.external.trouble)
+        problem = None if self.external is None or self.external.trouble is None else str(self.external.trouble)
         if self.external is None and not self._differing:
             return {}
-        if trouble is None and self._differing:
-            trouble = (
+        if problem is None and self._differing:
+            problem = (
                 f"state backend differs from that of {', '.join(self._differing)}; start all nodes with the "
                 "same --variables"
             )
-        reported = {"status": "ok" if trouble is None else "degraded", "home": self.name, "problem": trouble}
+        reported = {"status": "ok" if problem is None else "degraded", "home": self.name, "problem": problem}
         return {"variables": {**reported, "elsewhere": self._differing}}
 
     async def close(self) -> None:

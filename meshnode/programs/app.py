@@ -229,17 +229,17 @@ class App:
     @property
     def handlers(self) -> Mapping[str, Callable[[Any, Any], Any]]:
         """Handlers by name."""
-        return self._newest_called(self._handlers, lambda app: app._handlers)
+        return self._latest_callbacks(self._handlers, lambda app: app._handlers)
 
     @property
     def event_listeners(self) -> Mapping[str, Callable[[Any, Any], Any]]:
         """Event listeners by event name."""
-        return self._newest_called(self._event_listeners, lambda app: app._event_listeners)
+        return self._latest_callbacks(self._event_listeners, lambda app: app._event_listeners)
 
     @property
     def query_listeners(self) -> Mapping[str, Callable[[Any, Any], Any]]:
         """Query responders by query name."""
-        return self._newest_called(self._query_listeners, lambda app: app._query_listeners)
+        return self._latest_callbacks(self._query_listeners, lambda app: app._query_listeners)
 
     @property
     def tools(self) -> Mapping[str, Tool]:
@@ -321,7 +321,7 @@ class App:
         successor = self._successor()
         return MappingProxyType(own if successor is self else {**own, **of(successor)})
 
-    def _newest_called(self, own: dict[str, F], of: Callable[[App], dict[str, F]]) -> Mapping[str, F]:
+    def _latest_callbacks(self, own: dict[str, F], of: Callable[[App], dict[str, F]]) -> Mapping[str, F]:
         """Return callbacks that resolve to the latest declaration at call time."""
         if not self.is_interactive:
             return MappingProxyType(own)

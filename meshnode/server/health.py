@@ -26,8 +26,8 @@ def why_not_ready(node: ServedNode) -> str | None:
     for state in (node.mesh.state, node.variables.state):
         if not state.freshness.is_known:
             return hide_in_text(str(state.freshness.problem))
-    if trouble := (node.health().get("workers") or {}).get("trouble"):
-        return f"no worker is running; the last one {hide_in_text(trouble)}"
+    if reason := (node.health().get("workers") or {}).get("trouble"):
+        return f"no worker is running; the last one {hide_in_text(reason)}"
     return None
 
 

@@ -162,11 +162,13 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
     own_call = partial(_isolate_calls, state=given, package=builder.__module__, keeps=app.keeps.get(name, "nothing"))
     if has_life_cycle(instance):
         try:
-            life = ProgramLifecycle(instance, own_call, package=builder.__module__)
+            lifecycle = ProgramLifecycle(instance, own_call, package=builder.__module__)
         except AppError as error:
             raise AppError(f"program {name!r}: {redacted_message(error)}") from None
         return Program(
-            name, life.acall if inspect.iscoroutinefunction(instance.forward) else life.call, variables=variables
+            name,
+            lifecycle.acall if inspect.iscoroutinefunction(instance.forward) else lifecycle.call,
+            variables=variables,
         )
     function = instance if callable(instance) else getattr(instance, "forward", None)
     if not callable(function):

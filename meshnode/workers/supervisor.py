@@ -44,13 +44,13 @@ STOP_S = 1.0
 class WorkerPosition:
     """A position in the pool, filled by successive workers.
 
-    worker: the latest one. failures: consecutive idle exits or failed starts. trouble: the last startup error.
+    worker: the latest one. failures: consecutive idle exits or failed starts. start_error: why it last failed.
     """
 
     number: int
     worker: str = ""
     failures: int = 0
-    trouble: str = ""
+    start_error: str = ""
     gave_up: str = ""  # the error, while in a crash loop
     retry: asyncio.TimerHandle | None = None
 
@@ -165,7 +165,7 @@ class WorkerSupervisor:
         """The reason no worker is available; empty if one is serving or starting."""
         if any(member.serving and not member.retiring for member in self.members.values()):
             return ""
-        reasons = [position.gave_up or position.trouble for position in self._positions]
+        reasons = [position.gave_up or position.start_error for position in self._positions]
         return reasons[0] if all(reasons) else ""
 
     @property
@@ -274,7 +274,7 @@ class WorkerSupervisor:
             member.ready.set_result(message)
         if member.retiring or member.serving or member.place.worker != member.name:
             return  # a new set starts serving together
-        member.place.trouble = ""
+        member.place.start_error = ""
         if self.versions in ([], [member.version]):
             self._serve(member)
             for relieved in self._workers_at(member.place):
@@ -321,7 +321,7 @@ class WorkerSupervisor:
         if position.retry is not None:
             position.retry.cancel()
             position.retry = None
-        position.worker, position.failures, position.trouble = member.name, 0, ""
+        position.worker, position.failures, position.start_error = member.name, 0, ""
         if successor is not None:
             self.retire(successor)
 
@@ -381,7 +381,7 @@ class WorkerSupervisor:
         if not position.gave_up:
             log.warning("a worker ended", worker=name, why=why)
         if not member.is_up:
-            position.trouble = why
+            position.start_error = why
         if worked:
             position.failures = 0
             self._relaunch(position, delay_s=0.0)
@@ -456,7 +456,7 @@ class WorkerSupervisor:
 
     def _serve(self, member: SupervisedWorker) -> None:
         member.serving = True
-        member.place.trouble = member.place.gave_up = ""
+        member.place.start_error = member.place.gave_up = ""
         self._pool.on_serving(member)
 
     def _launch(self, position: WorkerPosition) -> SupervisedWorker:
@@ -482,10 +482,10 @@ class WorkerSupervisor:
         try:
             position.worker = self._launch(position).name
         except OSError as error:
-            position.trouble = _start_error(error)
+            position.start_error = _start_error(error)
             if not position.gave_up:
-                log.warning("cannot start a worker; retrying", why=position.trouble)
-            self._failed(position, position.trouble, 0.0, tries=LAUNCH_TRIES)
+                log.warning("cannot start a worker; retrying", why=position.start_error)
+            self._failed(position, position.start_error, 0.0, tries=LAUNCH_TRIES)
 
     async def _all_ready(self, members: Iterable[SupervisedWorker]) -> None:
         limit_s = self._limits.start_timeout_s

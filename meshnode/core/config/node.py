@@ -296,12 +296,12 @@ class Config(BaseSettings):
         path = find_file(file)
         given = {name: value for name, value in arguments.items() if value is not None}
         from_file = _file.set(read_file(path, cls.model_fields) if path is not None else {})
-        called = _name_of.set(name_of or (lambda _: "argument"))
+        token = _name_of.set(name_of or (lambda _: "argument"))
         try:
             return cls(**given)
         finally:
             _file.reset(from_file)
-            _name_of.reset(called)
+            _name_of.reset(token)
 
 
 class _FileAndEnvironmentSource(PydanticBaseSettingsSource):

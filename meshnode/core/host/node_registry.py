@@ -251,19 +251,19 @@ def _token_from_environment(variable: str) -> str | None:
     return read_token(Path(file), variable) if file else None
 
 
-def read_token(path: Path, called: str) -> str:
-    """Read a token from a file. `called` labels the file in messages. Raises ConfigError."""
-    token = read_text(path, called=called).strip()
+def read_token(path: Path, label: str) -> str:
+    """Read a token from a file. `label` names the file in messages. Raises ConfigError."""
+    token = read_text(path, called=label).strip()
     if not token:
-        raise ConfigError(f"{called} {path} is empty; put the node's token into it")
+        raise ConfigError(f"{label} {path} is empty; put the node's token into it")
     return token
 
 
-def node_token(path: Path | None, called: str = "token file") -> str:
+def node_token(path: Path | None, label: str = "token file") -> str:
     """Read the node's token from its file, or generate one. Raises ConfigError for a weak token."""
     if path is None:
         return secrets.token_urlsafe(32)
-    return _checked_token(read_token(path, called), path, called)
+    return _checked_token(read_token(path, label), path, label)
 
 
 def read_shared_key(path: Path) -> str | None:
@@ -272,12 +272,12 @@ def read_shared_key(path: Path) -> str | None:
     return None if key == SHARED_KEY_OFF else _checked_token(key, path, "model key file")
 
 
-def _checked_token(token: str, path: Path, called: str) -> str:
+def _checked_token(token: str, path: Path, label: str) -> str:
     if len(token) > MAX_TOKEN:
-        raise ConfigError(f"{called} {path}: a token has at most {MAX_TOKEN} characters; use a shorter one")
+        raise ConfigError(f"{label} {path}: a token has at most {MAX_TOKEN} characters; use a shorter one")
     if len(token) < MIN_TOKEN or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(
-            f"{called} {path}: a token has at least {MIN_TOKEN} printable ASCII characters and no "
+            f"{label} {path}: a token has at least {MIN_TOKEN} printable ASCII characters and no "
             'spaces; generate one: python3 -c "import secrets; print(secrets.token_urlsafe(32))"'
         )
     return token

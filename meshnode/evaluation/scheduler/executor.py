@@ -206,19 +206,19 @@ class PlanExecutor:
         send, seconds = call.send, self._loop.time() - call.sent_at
         try:
             response = reply.result()
-            trouble = self._owner.judge(send, response)
+            host_failure = self._owner.judge(send, response)
         except asyncio.CancelledError:
             return self._failed(call, seconds, Unreachable("the call was cancelled in flight"))
         except MeshError as error:
             return self._failed(call, seconds, error)
         except TimeoutError:
             return self._failed(call, seconds, MeshTimeout(f"no answer within {call.within_s:g} s"))
-        if trouble is None:
+        if host_failure is None:
             return self._plan.answered(send.call, seconds, response.in_line, response.seconds)
-        if trouble is DROP:
+        if host_failure is DROP:
             return self._plan.drop(send.index)
         return self._plan.failed_on_host(
-            send.call, place=trouble.place, pause_ticks=int(trouble.pause_s / self._tick_s)
+            send.call, place=host_failure.place, pause_ticks=int(host_failure.pause_s / self._tick_s)
         )
 
     def _failed(self, call: _Call, seconds: float, error: MeshError) -> list[Effect]:

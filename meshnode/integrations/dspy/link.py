@@ -334,8 +334,8 @@ class Link:
     def _endpoints(self, module: Any) -> set[str]:
         """Return the fingerprints of the endpoints that a local run would use."""
         with self._model_here():
-            asked = [dspy.settings.lm, *(predictor.lm for predictor in named_predictors(module).values())]
-        return {failures.endpoint_fingerprint(lm) for lm in asked if lm is not None}
+            models = [dspy.settings.lm, *(predictor.lm for predictor in named_predictors(module).values())]
+        return {failures.endpoint_fingerprint(lm) for lm in models if lm is not None}
 
     def _near(self, name: str) -> Iterable[str]:
         builder = None if self._app is None else self._app.programs.get(name)

@@ -44,7 +44,7 @@ _TYPE = re.compile(r"^\d+\. `(\w+)` \((int|float|bool)\)", re.MULTILINE)
 _PLAIN_DEFAULTS = {"int": "0", "float": "0.0", "bool": "False"}
 _ABSENT = "Not supplied for this particular example."
 _REASONING = frozenset({"reasoning", "rationale"})
-_ASKED = re.compile(r"([A-Z][\w -]{0,39}:)[ \t]*")
+_OUTPUT_LABEL = re.compile(r"([A-Z][\w -]{0,39}:)[ \t]*")
 _LABEL = re.compile(r"[A-Z][\w -]{0,39}:")
 
 
@@ -76,17 +76,17 @@ class Prompt:
 
 def read(messages: Sequence[Message]) -> Prompt:
     """Parse the demonstrations and the question. An unrecognized format yields no demonstrations."""
-    asked = next((index for index in reversed(range(len(messages))) if messages[index].role == "user"), None)
-    if asked is None:
+    last_user = next((index for index in reversed(range(len(messages))) if messages[index].role == "user"), None)
+    if last_user is None:
         return Prompt("plain")
-    body, tail_found, tail = messages[asked].text.rpartition(_TAIL)
+    body, tail_found, tail = messages[last_user].text.rpartition(_TAIL)
     outputs = [name for name in _MARKER.findall(tail) if name != "completed"] if tail_found else []
     if outputs:
-        return _read_chat_adapter(messages[:asked], body, outputs)
-    body, format_found, wanted = messages[asked].text.rpartition(_FORMAT)
+        return _read_chat_adapter(messages[:last_user], body, outputs)
+    body, format_found, wanted = messages[last_user].text.rpartition(_FORMAT)
     if format_found and (fields := dict(_ELEMENT.findall(wanted))):
-        return _read_xml_adapter(messages[:asked], body, fields)
-    return _read_plain(messages[asked].text)
+        return _read_xml_adapter(messages[:last_user], body, fields)
+    return _read_plain(messages[last_user].text)
 
 
 def write(prompt: Prompt, answers: Mapping[str, str], why: str) -> str:
@@ -166,10 +166,10 @@ def _default(note: str) -> str:
 
 def _read_plain(text: str) -> Prompt:
     body, _, last_line = f"\n{text.rstrip()}".rpartition("\n")
-    asked = _ASKED.fullmatch(last_line)
-    if asked is None:
+    output_label = _OUTPUT_LABEL.fullmatch(last_line)
+    if output_label is None:
         return Prompt("plain", question=text)
-    output = asked[1]
+    output = output_label[1]
     shown_end = _end_of_solved(body, output)
     question = body[shown_end:].strip()
     first = _LABEL.match(question)

@@ -230,10 +230,10 @@ def _message(candidate: Mapping[str, Any], calls_before: int, request: Mapping[s
         elif data := part.get("inlineData"):
             url = f"data:{data['mimeType']};base64,{data['data']}"
             message.setdefault("images", []).append({"type": "image_url", "image_url": {"url": url}})
-        elif called := part.get("functionCall"):
+        elif function_call := part.get("functionCall"):
             if request.get("parallel_tool_calls") is False and (calls_before or "tool_calls" in message):
                 continue  # Gemini has no such option; the model can repeat the call on its next turn
-            call = tool_call(_identity(), called["name"], called.get("args") or {})
+            call = tool_call(_identity(), function_call["name"], function_call.get("args") or {})
             if signature := part.get("thoughtSignature"):
                 call["extra_content"] = {"google": {"thought_signature": signature}}
                 recent_output.put(f"signature:{call['id']}", signature)

@@ -32,9 +32,9 @@ async def read(state: State, writer: str, timeout_s: float) -> Weights:
     await asyncio.gather(
         *(
             variables.register(
-                name, int, getattr(_DEFAULT, field), ge=0, le=MAX_WEIGHT, description=says, timeout_s=timeout_s
+                name, int, getattr(_DEFAULT, field), ge=0, le=MAX_WEIGHT, description=description, timeout_s=timeout_s
             )
-            for name, (field, says) in VARIABLES.items()
+            for name, (field, description) in VARIABLES.items()
             if name in missing
         )
     )

@@ -285,10 +285,10 @@ class LogState:
 
     def reason(self, then: str) -> MeshError:
         """Build the error for a timed-out operation, ending with the given advice."""
-        trouble = self.trouble
-        if trouble is None:
+        last_error = self.trouble
+        if last_error is None:
             return NoLeader(f"{self.name} did not answer in time; {then}")
-        return trouble if isinstance(trouble, ConfigError) else type(trouble)(f"{trouble}; {then}")
+        return last_error if isinstance(last_error, ConfigError) else type(last_error)(f"{last_error}; {then}")
 
     # Applying entries.
 

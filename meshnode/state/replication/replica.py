@@ -165,8 +165,8 @@ class Replica:
     @property
     def _has_lost_log(self) -> bool:
         """Whether this voter has lost its log and cannot vote until it is readmitted."""
-        me, life = self.core.state.id, self.core.state.life
-        return self.core.configuration.epoch_of.get(me, life) != life
+        me, epoch = self.core.state.id, self.core.state.life
+        return self.core.configuration.epoch_of.get(me, epoch) != epoch
 
     async def start(self) -> None:
         """Start ticking the core."""

@@ -188,7 +188,7 @@ class Replication:
         self._replacement = ReplacementDetector(
             self._mesh, self._replica, others=self._directory.others, found=self._on_replaced, back=self._on_changed
         )
-        self._supervisor.start("standing", self._replacement.run)
+        self._supervisor.start("replacement detector", self._replacement.run)
         self.follow()
 
     def follow(self) -> None:

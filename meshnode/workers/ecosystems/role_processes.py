@@ -64,7 +64,7 @@ class _LocalRole:
     pool: WorkerPool | None = None
     task: asyncio.Task[None] | None = None
     lost: str = ""
-    figures: RoleStatistics = field(default_factory=RoleStatistics)
+    stats: RoleStatistics = field(default_factory=RoleStatistics)
 
 
 class RoleProcesses:
@@ -164,12 +164,12 @@ class RoleProcesses:
             with applying_cache_option(message.run_id, message.options):
                 result = await local.pool.run(task)
         except NoWorker as error:
-            local.figures.lost()
+            local.stats.lost()
             raise Unreachable(str(error)) from None
         except MeshError:
-            local.figures.lost()
+            local.stats.lost()
             raise
-        local.figures.ended(result.seconds, result.account, failed=result.error is not None)
+        local.stats.ended(result.seconds, result.account, failed=result.error is not None)
         return result
 
     def version_of(self, role: str, worker: str) -> str:
@@ -219,7 +219,7 @@ class RoleProcesses:
             "restarts": status.restarts,
             "pids": [worker["pid"] for worker in workers if worker["pid"] is not None],
             "busy": local.pool.busy if local.pool is not None else 0,
-            **local.figures.describe(),
+            **local.stats.describe(),
         }
 
     # -- the supervisor's effects -------------------------------------------------------------------------------------
