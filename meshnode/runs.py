@@ -100,7 +100,7 @@ def find(store: Runs, run: str) -> KeptRun:
 
 def _find_node(node: str, runs: str | None) -> node_registry.LocalNode:
     if runs is not None:
-        raise ConfigError("a run store and a node exclude each other; give one of them")
+        raise ConfigError("give either a run store or a node, not both")
     return node_registry.find(node)
 
 
@@ -166,7 +166,7 @@ class KeptRun:
 
     @cached_property
     def conditions(self) -> dict[str, Any]:
-        """What the run measured: the values of "app", "files", "data", "lm", "variables", "models" and "served_by".
+        """The conditions of the run: the values of "app", "files", "data", "lm", "variables", "models" and "served_by".
 
         For an optimisation, those of its best trial. Empty for a run of an earlier release.
         """

@@ -19,7 +19,11 @@ from meshnode.cli.temporary_node import temporary_node_options
 @metrics_option
 @click.option("--name", metavar="NAME", help="A name for the new run, to use instead of its id.")
 @click.option(
-    "--budget-usd", "budget", metavar="USD", type=click.FloatRange(0, min_open=True), help="The most a judge may spend."
+    "--budget-usd",
+    "budget",
+    metavar="USD",
+    type=click.FloatRange(0, min_open=True),
+    help="The spending limit for metrics that call a model.",
 )
 @click.option("--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…")
 @temporary_node_options("score")

@@ -123,7 +123,7 @@ class DetachedRuns:
 
 
 class RunHandle:
-    """One detached run. Dropping the handle, or cancelling `wait`, leaves the run alone."""
+    """A handle to one detached run. Dropping it, or cancelling `wait`, does not affect the run."""
 
     def __init__(self, mesh: Mesh, placement: Placement, run_id: str) -> None:
         self.id = run_id
@@ -141,7 +141,7 @@ class RunHandle:
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
     ) -> EvaluationResult | OptimisationResult:
-        """Wait for the run to end, and return what an attached run returns.
+        """Wait for the run to end, and return the same result as `Node.evaluate` or `Node.optimize`.
 
         Raises MeshTimeout, BudgetUsedUp, or MeshError if the run is paused, was cancelled or failed.
         """
@@ -174,7 +174,7 @@ class RunHandle:
             after = page.last
 
     async def cancel(self) -> None:
-        """End the run for good. Its finished rows stay."""
+        """Cancel the run permanently. Its finished rows are kept."""
         await self._control("cancel")
 
     async def pause(self) -> None:

@@ -166,7 +166,7 @@ class Submitter:
             await start(program, [{}] if kind == EVALUATION else examples, runs=_DryRunStore(), **options)
         except _Validated as validated:
             return validated.run, validated.checkpoints
-        raise AssertionError("the engine creates its run before it starts")
+        raise AssertionError("the engine must create its run before it starts")
 
     async def _choose_copies(self) -> tuple[Copy, ...]:
         failure: MeshError = Unreachable("no node can store the run; run `meshnode start`")

@@ -73,7 +73,7 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     keep_results: False leaves the result without rows, so that any number of examples fits into memory.
     local_slots: how many tasks this process runs at once, if its node does not say.
     window: how far beyond the oldest unfinished example to read, at least.
-    seed: of the plan's choices.
+    seed: seeds the scheduler's random choices.
     pace: awaited before each send, retries included.
     lane: see `RunTask`.
     """
@@ -438,7 +438,7 @@ class Evaluation:
     def count(self, index: int, node: str) -> None:
         """Accept and score the reply that `judge` stored for this call."""
         pending = self._pending[index]
-        assert pending.reply is not None, "Count follows the reply it counts"
+        assert pending.reply is not None, "a reply must be stored before it is counted"
         name = self._fleet.names[node]
         if pending.reply.error is None:
             self._warn_of_failing_nodes(pending.troubles, name)
@@ -463,7 +463,7 @@ class Evaluation:
             self._abort(error)
 
     def lose(self, stuck: Stuck) -> None:
-        """Abort, because one unknown score makes the overall score unknown."""
+        """Abort the evaluation, because an example was lost with too many nodes and the overall score is unknown."""
         what = f"example {stuck.index} was lost with {stuck.losses} nodes, most recently: {stuck.reason}"
         self._abort(WorkerCrashed(f"{what}; it cannot be scored, so evaluate without it"))
 
@@ -481,7 +481,7 @@ class Evaluation:
         for name in troubles.keys() - self._warned - {other}:
             self._warned.add(name)
             what = " ".join(troubles[name].split())[:300]
-            log.warning(f"{name} fails where {other} succeeds, and gets less work: {what}")
+            log.warning(f"{name} fails where {other} succeeds, so it will get less work: {what}")
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 

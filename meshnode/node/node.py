@@ -119,7 +119,7 @@ class Node:
         self._stopping: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start all parts, join, and serve. Once only."""
+        """Start all components, join the mesh and begin serving. Can be called only once."""
         with log_context(self._log_fields), self._failed_writes.active():
             await self._start()
 
@@ -237,7 +237,7 @@ class Node:
 
     @property
     def serving(self) -> bool:
-        """True from the end of `start` until it leaves."""
+        """Whether the node accepts work: from the end of `start` until it begins to leave."""
         return self._serving
 
     @property
@@ -270,11 +270,11 @@ class Node:
         return self.directory.members()
 
     def watch(self) -> AsyncIterator[MemberChange]:
-        """Every change of membership from this call on, in order."""
+        """Stream all subsequent membership changes, in order."""
         return self.directory.watch()
 
     def status(self) -> dict[str, Any]:
-        """The public `status` document; `leader` is None while none is known, ids throughout."""
+        """Return the output of `meshnode status --json`. Nodes appear as ids; `leader` is None if unknown."""
         state = self._running().replication.status()
         return {
             "name": self.name,
@@ -309,7 +309,7 @@ class Node:
         return self._running().events
 
     def round_trips(self) -> Mapping[str, float]:
-        """Smoothed round trip of gossip's probes in seconds, by node id; of those probed so far."""
+        """Return the smoothed gossip round-trip time in seconds to each probed member, by node id."""
         return self._running().membership.round_trips()
 
     def health(self) -> dict[str, Any]:
@@ -322,7 +322,7 @@ class Node:
         return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
 
     def progress(self) -> list[dict[str, Any]]:
-        """The evaluations this node runs now and the last few it ran, in plain values."""
+        """Return the status of this node's running and recent evaluations, as plain values."""
         return self.active_evaluations.describe()
 
     def security(self) -> dict[str, Any]:
@@ -348,7 +348,7 @@ class Node:
 
     @property
     def demos(self) -> Demos:
-        """Demos that the whole mesh chooses: `await node.demos.select("qa", train, k=8)`."""
+        """Demo selection by consensus: `await node.demos.select("qa", train, k=8)`."""
         return self._running().demos
 
     @property
@@ -367,11 +367,11 @@ class Node:
         return self._running().ecosystems
 
     def session(self, *, ttl_s: float = 30.0, metadata: Mapping[str, str] | None = None) -> Session:
-        """A session for `async with`. What is registered in it is removed when it ends.
+        """Return a session for `async with`. Variables registered in it are removed when it ends.
 
         ttl_s: how many seconds the session outlives this node, if the node dies.
 
-        To enter it raises InvalidInput, NoLeader or OutcomeUnknown.
+        Entering it raises InvalidInput, NoLeader or OutcomeUnknown.
         """
         return self._running().sessions.make(ttl_s, metadata)
 
@@ -467,7 +467,7 @@ class Node:
             return await optimize(self.mesh, program, examples, variables=given, keep=keep, pins=pins, **options)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
-        """Run a graph of steps over the mesh, each step a span; see `meshnode.pipelines`."""
+        """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""
         if not hasattr(pipeline, "run"):
             raise InvalidInput(
                 f"the pipeline is a {type(pipeline).__name__}; give a meshnode.pipelines.Pipeline, or call a single "

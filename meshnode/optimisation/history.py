@@ -34,7 +34,7 @@ _decode = msgspec.json.Decoder(list[Trial]).decode
 
 
 class History:
-    """One run in a store. `known` are the trials of its last checkpoint, by number."""
+    """Persists one optimisation run. `known` holds the trials of its last checkpoint, by number."""
 
     def __init__(
         self, runs: RunWriter, run: Run, known: Mapping[int, Trial], scores: Mapping[int, float], every: int

@@ -164,7 +164,7 @@ async def optimize(
 
 
 class Optimizer:
-    """One optimisation; `run` it once. `done` are the trials so far, in the order they ended."""
+    """A single-use optimisation. `done` holds the finished trials in completion order."""
 
     def __init__(
         self,
@@ -425,7 +425,7 @@ async def _takes_state(mesh: Mesh, program: str, plan: Plan) -> bool:
 def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
     """Split examples into (scoring set, demo source)."""
     if len(examples) < 2:
-        raise InvalidInput("one example can't be both shown and scored; give more, or a separate train set")
+        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
     order = random.Random(seed).sample(range(len(examples)), len(examples))
     training = set(order[: len(examples) // 2])
     return (

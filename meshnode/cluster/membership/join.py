@@ -232,7 +232,10 @@ class SeedJoiner(msgspec.Struct):
         return SeedContact(decoded, address_of(address), over_tcp)
 
     async def _request_either_way(self, address: SocketAddress, deadline: float) -> tuple[_Reply, bool]:
-        """Return the response, and whether only the relay port gave one. Raises SeedIsSelf."""
+        """Send a join request by gossip and to the relay port. Raises SeedIsSelf.
+
+        Returns the response, and whether it came only from the relay port.
+        """
         if self.network is not None and self.network.skips_gossip_socket:
             return await self._request_over_tcp(address, deadline), True
         fallback = asyncio.ensure_future(self._request_over_tcp(address, deadline, delay_s=_RESEND_S))
@@ -248,7 +251,7 @@ class SeedJoiner(msgspec.Struct):
             fallback.cancel()
 
     async def _request_over_tcp(self, address: SocketAddress, deadline: float, delay_s: float = 0.0) -> _Reply:
-        """Return the response on the relay port, or None if there is none or it is this node's own."""
+        """Send a join request to the relay port. Return None if nothing responds, or this node itself does."""
         if self.network is None:
             return None
         request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")

@@ -116,7 +116,7 @@ class AddressMonitor:
         """Choose the address with which to join through a seed. Raises Refused if there is no way to take part."""
         seed = read_answer(contact.response, self._membership.mesh_id)
         self._last_seed = contact.endpoint
-        hosts = self._hosts(seed.address)[::-1]  # nobody uses the present address yet, so the routed one goes first
+        hosts = self._hosts(seed.address)[::-1]  # no peer uses the current address yet, so try the routed one first
         outbound: tuple[str, ...] = ()
         if self._policy.outbound_only:
             reason = FORCED
@@ -137,7 +137,7 @@ class AddressMonitor:
                 await self._become_outbound_only(contact.endpoint, reason)
                 return
             except OSError as error:
-                # A client that can dial every channel does without inbound connections, as in earlier releases.
+                # A client that can dial every channel needs no inbound connections, as in earlier releases.
                 if contact.over_tcp or outbound or self._membership.me.role != "client":
                     failure = f"TCP {contact.endpoint} cannot relay for it ({protocol.describe_failure(error)})"
                     raise Refused(f"{reason}, and {failure}; open either in the firewall", final=False) from None
