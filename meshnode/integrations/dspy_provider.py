@@ -120,7 +120,7 @@ def charging_to(run: str) -> Iterator[None]:
 
 
 def named_run() -> str:
-    """Return the run of the innermost `charging_to`, or else of the metric that is running, or ""."""
+    """Return the id of the run to charge: that of the innermost `charging_to` or the running metric, else ""."""
     return next(reversed(_named_runs), "") or scored_run.get()
 
 

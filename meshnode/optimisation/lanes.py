@@ -62,7 +62,7 @@ class Lanes:
 
 
 def lanes_for(*, slots: int, examples: int, candidates: int) -> Lanes:
-    """Return enough lanes to keep the mesh's worker slots busy with candidates of `examples` each.
+    """Return enough lanes to keep the mesh's worker slots busy, if each candidate runs `examples` examples.
 
     Small candidates share the slots evenly. Otherwise the first few would take all, and overload their model servers.
     """

@@ -16,7 +16,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     score, base_score: 100 * the mean score, rounded to 2 places.
     train, examples: the sizes of the demo source and the scoring set.
     evaluated: program runs, excluding resumed ones.
-    complete: False if it was stopped, as by its dollar budget.
+    complete: False if it was stopped early, for example by its dollar budget.
     spent: on mesh models, by all trials; None if there was no request.
     run: the run id, if it was saved.
     save_error: why autosave failed; `run` is then None.

@@ -16,7 +16,7 @@ from meshnode.optimisation.demos.trace import steps_of
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """The demos that were chosen, the best first.
+    """The selected demos, best first.
 
     scores: each demo's score, 0 to 1. traces: for each demo the steps of the run it came from, none for a plain example
         (see `meshnode.optimisation.demos.trace`). proposers: for each demo the nodes that proposed it.
