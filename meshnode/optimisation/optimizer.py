@@ -319,7 +319,7 @@ class Optimizer:
             run_id=self._run_id,
             # Hedged requests would waste the rate limit.
             limits=limits if self._pace is None else replace(limits, hedge_factor=0.0),
-            seed=plan.seed,
+            seed=plan.seed + number,  # with one seed, concurrent candidates would all pick the same nodes
             pace=self._pace,
             lane=lane.number,
         )
