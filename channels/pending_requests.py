@@ -33,7 +33,7 @@ class PendingRequests:
     def refused(self, result: Any) -> Exception:
         """Convert the result of a failed response to an exception."""
         if not isinstance(result, Fault):
-            result = Fault("malformed", "the peer sent a failure without a fault")
+            result = Fault("malformed", "the peer reported a failure without error details")
         return self.error(result)
 
     def resolve_later(self, peer: Peer, call_id: int, body: asyncio.Future[bytes]) -> None:

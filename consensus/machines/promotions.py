@@ -80,7 +80,7 @@ class ProgramRecord(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def current(self) -> Version | None:
-        """The default state, or None for the program as built."""
+        """The default state, or None if no state is promoted."""
         return self.versions[-1] if self.versions else None
 
 

@@ -26,9 +26,9 @@ def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None
     now = state.configuration
     target = now.entering(voters, learners).with_epochs(now, _follower_epochs(state))
     if not target.voters:
-        raise ChangeRefused("a cluster needs a voter")
+        raise ChangeRefused("a cluster needs at least one voter")
     if set(target.voters) & set(target.learners):
-        raise ChangeRefused("a node is either voter or learner")
+        raise ChangeRefused("a node cannot be both a voter and a learner")
     _append(state, target)
     index = state.log.last_index
     state.out.append(Accepted(index, index, state.term))

@@ -113,7 +113,7 @@ def agreement_error(
     except ValueError as error:
         return str(error)
     if msgspec.msgpack.encode(agreement) != value:
-        return "the encoding is not the shortest one"  # two encodings of one agreement would be two values
+        return "the agreement is not in its canonical encoding"  # two encodings of one agreement would be two values
     if rules is not None and agreement.rules != rules:
         return "the agreement uses different selection rules than the round"
     if (problem := agreement.rules.error()) is not None:

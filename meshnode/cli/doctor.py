@@ -455,7 +455,7 @@ def _advertised(
         return DoctorCheck(name, True, result.address)
     if _loopback(targets) and not _loopback(found):
         return DoctorCheck(
-            name, False, f"{result.address} is a loopback address, only its own machine reaches it", advice
+            name, False, f"{result.address} is a loopback address, so other hosts cannot reach it", advice
         )
     again = next(
         (answer for one in targets if isinstance(answer := probe_node(one, advertised_port, key_file), ProbeResponse)),

@@ -116,7 +116,7 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
     from meshnode.state.wal import disaster_recovery
 
     if not yes:
-        raise MeshError("nothing was changed; --yes sets this node's part of the mesh's state aside")
+        raise MeshError("nothing was changed; add --yes to move this node's copy of the mesh state aside")
     aside = disaster_recovery.forget(data_dir)
     if as_json:
         print_json({"aside": str(aside) if aside is not None else None})
@@ -152,7 +152,7 @@ def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
         )
     if aside is not None:
         if not as_json:
-            print_status(f"the node's log ends there now; the damaged log is kept in {aside}")
+            print_status(f"the log was truncated there; the damaged log is kept in {aside}")
     elif loss.reason is not None:
         start = "start the node to fetch the rest from the other voters; or " if loss.others else ""
         raise MeshError(f"nothing was changed; {start}add --yes to accept the loss")

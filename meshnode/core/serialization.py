@@ -207,7 +207,7 @@ def _make_hook(level: int) -> Callable[[int, bytes | memoryview], Any]:
         if code in _NESTED:
             items = _unpack(data, level + 1)
             if type(items) is not list:
-                raise ValueError(f"extension {code} holds no array")
+                raise ValueError(f"MessagePack extension {code} must hold an array")
             return _NESTED[code](items)
         decode = _DECODERS.get(code)
         if decode is None:

@@ -116,7 +116,7 @@ class CopyWriter:
         try:
             await self._mesh.request(mirror.copy.node, message, timeout_s=timeout_s)
         except MeshError as error:
-            log.info("lost a copy of a run", run=self._run_id, error=str(error))
+            log.info("lost a copy of a detached run", run=self._run_id, error=str(error))
             self._placement.avoid(mirror.copy.node)
             self._mirror = None
             if mirror.is_listed:

@@ -52,7 +52,7 @@ class LocalStore:
         await self.call(lambda store: store.write(run_id, fence, delta))
 
     async def read(self, run_id: str, section: Section, after: int = -1) -> Delta:
-        """Return the next page of a section."""
+        """Return the next page of a run's parts, rows or history."""
         return await self.call(lambda store: store.read(run_id, section, after))
 
     async def fences(self) -> dict[str, int]:

@@ -30,7 +30,7 @@ class WriteCopy(Request[bool], array_like=True, frozen=True):
 
 
 class ReadCopy(Request[Delta], array_like=True, frozen=True):
-    """Requests one page of a section of a run's copy, starting after the key `after`."""
+    """Requests one page of a stored run's parts, rows or history, starting after the key `after`."""
 
     command: ClassVar[str] = "mesh.detached.read"
     reply: ClassVar[Any] = Delta

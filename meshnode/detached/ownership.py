@@ -151,7 +151,7 @@ class RunOwnership:
             try:
                 await work(record)
             except MeshError as error:
-                log.info("cannot work on a run; will retry", run=record.run_id, error=str(error))
+                log.info("cannot continue a detached run; will retry", run=record.run_id, error=str(error))
                 await asyncio.sleep(RETRY_S if isinstance(error, StorageError) else TICK_S)
 
         if self._is_open and not self._is_closed and record.run_id not in self._tasks:

@@ -215,7 +215,7 @@ class Evaluation:
         )
         self._scorer = Scorer(settings.metric, self._finish)
         if settings.predictions and self._scorer.worker_metric is None:
-            raise InvalidInput("`predictions` needs metrics by name; declare a function with @app.metric")
+            raise InvalidInput("with `predictions`, give metrics by name; declare a function with @app.metric")
         options = TaskOptions(settings.model or "", settings.cache, metrics=self._scorer.further_metrics)
         needs_options = options != TaskOptions() or settings.predictions or bool(settings.pinned)
         options = replace_in(options, is_pinned=settings.pinned is not None)

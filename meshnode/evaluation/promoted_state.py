@@ -26,7 +26,7 @@ EMPTY = b"{}"
 
 
 class Promotion(NamedTuple):
-    """A version of a program. Version 0 is the program as built. state: JSON, or None if it changes nothing."""
+    """A version of a program. Version 0 means that nothing is promoted. state: JSON, or None if it changes nothing."""
 
     version: int = 0
     state: bytes | None = None
@@ -80,7 +80,7 @@ async def promotion_for_run(mesh: Mesh, program: str) -> Promotion:
     try:
         return await starting_promotion(mesh, program)
     except NoLeader:
-        log.warning(f"evaluating {program!r} as built: without a leader, its promoted state is unknown")
+        log.warning(f"evaluating {program!r} without its promoted state, which is unknown until there is a leader")
         return AS_BUILT
 
 

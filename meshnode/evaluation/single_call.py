@@ -26,7 +26,7 @@ from meshnode.mesh import Mesh
 class ProgramResponse(NamedTuple):
     """A prediction, with the state, code version and node that produced it.
 
-    version, digest: identify the promoted state. The version is 0 for the program as built, and None for an explicit
+    version, digest: identify the promoted state. The version is 0 if no state is promoted, and None for an explicit
     state.
     app: the version of the code; empty if unknown. node: the name of the node that ran it.
     """

@@ -67,7 +67,9 @@ class FormerMesh:
                         await self._invitation.wait()
         self._is_undecided = False
         if self.seed is not None:
-            log.warning("a former peer has this node's mesh; rejoining it instead of founding another", peer=self.seed)
+            log.warning(
+                "this node's former mesh is still running; rejoining it instead of founding another", peer=self.seed
+            )
             try:
                 return await membership.join([self.seed], JOIN_S)
             except JoinError as error:

@@ -125,7 +125,7 @@ def resume(runs: Runs, run_id: str, program: str, settings: Mapping[str, Any], *
     run = resolve_run(runs, run_id)
     run_id = run.run_id
     if run.kind != KIND:
-        raise InvalidInput(f"run {run_id} is an {run.kind}; resume it with that command")
+        raise InvalidInput(f"run {run_id} is an {run.kind}; resume it with the command that started it")
     now = msgspec.json.decode(msgspec.json.encode({"program": program, **settings}))
     for name, before in {"program": run.program, **run.settings}.items():
         # The budget and the owner may change on resume.

@@ -33,7 +33,7 @@ from meshnode.programs.app import App
 
 
 class PromotionChange(msgspec.Struct, frozen=True):
-    """A promotion or rollback, and the version that it made current; 0 is the program as built.
+    """A promotion or rollback, and the version that it made current; 0 means that no state is promoted.
 
     source: the run or file of that version. by: the author of the change. at: its time, in ISO 8601.
     """

@@ -26,9 +26,10 @@ FILES_VARIABLE = "_MESHNODE_APP_FILES"
 class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     """One run of a program.
 
-    state: JSON, or None for the program as built. inputs: a packed mapping. example: the packed reference for `metric`;
-    defaults to the inputs. timeout_s: measured from the start in the worker. attempt: counted mesh-wide from 1. id: the
-    caller's id, for logs. variables: packed session variables, which override pushed ones. depth: tool call nesting.
+    state: JSON, or None for the builder's defaults. inputs: a packed mapping. example: the packed reference for
+    `metric`; defaults to the inputs. timeout_s: measured from the start in the worker. attempt: counted mesh-wide from
+    1. id: the caller's id, for logs. variables: packed session variables, which override pushed ones. depth: tool call
+    nesting.
     trace: log context. accounted: report usage and steps. mark: tags the run's model requests
     (`meshnode.programs.tasks.abandoned`). user: who pays for them.
     """

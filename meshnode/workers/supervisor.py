@@ -332,13 +332,13 @@ class WorkerSupervisor:
             return  # a replacement exists or is scheduled
         stats, free = member.worker.read_stats(), free_bytes()
         if stats is None or free is None or stats.rss_bytes < free:
-            log.warning("a run can't be stopped; its worker is replaced once another is ready", worker=member.name)
+            log.warning("a run can't be stopped; its worker will be replaced once another is ready", worker=member.name)
             self._relaunch(position, delay_s=0.0)
         elif self._pool.may_leave(member):
             self._replace(member)
 
     def _replace(self, member: SupervisedWorker) -> None:
-        log.warning("a run can't be stopped; its worker is replaced", worker=member.name)
+        log.warning("a run can't be stopped; replacing its worker", worker=member.name)
         self._relaunch(member.place, delay_s=0.0)
         self.retire(member)
 

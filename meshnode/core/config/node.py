@@ -173,7 +173,7 @@ class Config(BaseSettings):
     def _check_kind(cls, value: Any, info: ValidationInfo) -> Any:
         # pydantic coerces true to 1, but `port = true` must be rejected.
         if isinstance(value, bool) and info.field_name not in _SWITCHES:
-            raise ValueError("input should not be true or false")
+            raise ValueError("this setting does not take true or false")
         return normalize_setting(info.field_name or "", value)
 
     @field_validator("seeds", "model_origins", "http_hosts", mode="before")

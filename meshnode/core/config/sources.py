@@ -100,7 +100,7 @@ def read_environment(known: Iterable[str]) -> dict[str, SourcedValue]:
             variables = [*(PREFIX + one.upper() for one in known), *NON_SETTING_VARIABLES]
             raise ConfigError(f"there is no variable {variable}; did you mean {_nearest(variable, variables)}?")
         if PREFIX + base_name.upper() in os.environ:
-            raise ConfigError(f"{variable} and {PREFIX}{base_name.upper()} both give {base_name}; keep one")
+            raise ConfigError(f"{variable} and {PREFIX}{base_name.upper()} both set {base_name}; keep one")
         given[base_name] = SourcedValue(_content(variable, value), variable)
     return given
 

@@ -47,7 +47,7 @@ def read_url(url: str) -> StateBackendUrl:
         ) from None
     register_secret(*url_secrets(url))
     if "#" in url:
-        raise ConfigError("a # ends a URL; write it as %23")
+        raise ConfigError("the URL contains a #, which would end it; write it as %23")
     if scheme == "unix":
         where = f"unix://{parts.path}"
         is_complete = len(parts.path) > 1

@@ -115,7 +115,7 @@ class Autosave(RunWriter):
                 return
             if self._error is not None and self._failed_writes.buffered_bytes + size > MAX_BUFFERED_BYTES:
                 self._lost = f"{self._error}, and the retry buffer is full; {failed_writes.ADVICE}"
-                log.error("dropping the rest of a run", run=self._run_id, error=self._lost)
+                log.error("cannot save a run; dropping its remaining rows", run=self._run_id, error=self._lost)
                 write, size = lambda store: store.end_run(self._run_id, "stopped"), _WRITE_BYTES  # so it can be resumed
             self._buffer.append((write, size))
             self._bytes += size
@@ -135,7 +135,7 @@ class Autosave(RunWriter):
             except (InvalidInput, TypeError, ValueError) as error:  # deleted meanwhile, or not serializable
                 self._lost = str(error)
                 self._buffer.clear()
-                log.warning("dropping the rest of a run", run=self._run_id, error=self._lost)
+                log.warning("cannot save a run; dropping its remaining rows", run=self._run_id, error=self._lost)
             except (MeshError, OSError) as error:
                 self._report(StorageError(str(error)))  # a copy without the traceback and its frames
                 self._close_store()

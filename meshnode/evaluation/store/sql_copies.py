@@ -82,7 +82,10 @@ class SqlCopies(sql.SqlRuns):
             raise StorageError(f"this copy of run {run_id} was deleted") from None
 
     def read(self, run_id: str, section: Section, after: int) -> Delta:
-        """Return the next page of a section. Raises StorageError unless the store has a copy of this detached run."""
+        """Return the next page of a run's parts, rows or history.
+
+        Raises StorageError unless the store has a copy of this detached run.
+        """
         if self.fences(run_id).get(run_id, PRUNED) == PRUNED:
             raise StorageError(f"this node has no copy of run {run_id}")
         if section == "history":

@@ -221,7 +221,7 @@ class _Decoder:
 
         def part(name: str) -> Any:
             if name not in value:
-                raise InvalidInput(f"a tagged value lacks {name!r}")
+                raise InvalidInput(f"a serialized value lacks the field {name!r}")
             return self.decode(value[name], depth + 1)
 
         return self._tagged(value, part)
@@ -250,7 +250,7 @@ class _Decoder:
                 try:
                     return self._class(part("class"), enum.Enum)[str(part("member"))]
                 except KeyError as error:
-                    raise InvalidInput(f"no such member {error}") from None
+                    raise InvalidInput(f"the enum has no member {error}") from None
             case "object":
                 return self._object(str(part("class")), part("held"))
             case "tool":
@@ -260,7 +260,7 @@ class _Decoder:
                 return tool
             case "absent" if not self._strict:
                 return StandIn(str(part("type")), str(part("where")))
-        raise InvalidInput(f"a value is tagged {str(value[TAG])[:40]!r}, which is not known here")
+        raise InvalidInput(f"a serialized value has the unknown type tag {str(value[TAG])[:40]!r}")
 
     def _object(self, name: str, contents: Any) -> Any:
         result = exact_types.make(name, contents)

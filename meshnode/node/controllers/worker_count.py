@@ -55,7 +55,7 @@ class WorkerCountController:
         if enough < value and now_s - self._since >= QUIET_S:
             return Proposal(
                 after=enough,
-                reason=f"for {QUIET_S / 60:.0f} min {enough} of {value} workers would have been enough, "
+                reason=f"for the last {QUIET_S / 60:.0f} min, {enough} of {value} workers would have been enough, "
                 f"and {usual:.0f} concurrent tasks are expected at {_clock(now_s + LEAD_S)}",
                 figure=WAITING,
                 was=waiting,

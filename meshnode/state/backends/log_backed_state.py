@@ -170,7 +170,7 @@ class LogState:
         return self._listeners.add(listener)
 
     async def close(self) -> None:
-        """Stop writing and following, and close the backend."""
+        """Stop submitting writes and receiving updates, and close the backend."""
         self._is_closed = True
         await self._submission.close()
         await self._supervisor.close()

@@ -72,7 +72,7 @@ class WriteSession:
     def take_packable(self, queue: deque[PendingWrite], limit: int) -> list[PendingWrite]:
         """Dequeue and number up to `limit` leading writes that can share one entry.
 
-        A retried write never shares one, because others of its first batch may have been applied.
+        A retried write gets its own entry, because other writes from its original batch may have been applied.
         """
         writes = []
         room, outstanding = PACK_BYTES, self.outstanding

@@ -50,7 +50,7 @@ class LogWriteBuffer:
             return
         if index < self._first_index:
             if self._begin_at is not None:
-                raise AssertionError(f"truncation from entry {index}, below the snapshot at {self._begin_at - 1}")
+                raise AssertionError(f"cannot truncate from entry {index}, below the snapshot at {self._begin_at - 1}")
             # Drop the buffered entries, and record a truncation for those on disk or in flight.
             self._void_from = index
             self.entries = []

@@ -244,7 +244,7 @@ class RoleProcesses:
             self._timers[supervisor] = loop.call_at(supervisor.due, self._step, supervisor, None)
 
     async def _start(self, path: str, local: _LocalRole) -> None:
-        event: Event = RoleExited(path, "was stopped as it started")
+        event: Event = RoleExited(path, "was stopped while starting")
         try:
             if local.pool is None:
                 pool = self._make_pool(local.role, lambda why: self._ended(path, local, why))

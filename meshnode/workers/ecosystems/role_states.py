@@ -38,7 +38,7 @@ def read_state(state: bytes | None, group: Group) -> State:
 
 
 def state_of(state: State, role: Role) -> State:
-    """Return one role's part of the state; empty means it runs as built."""
+    """Return one role's part of the state; empty means that the role keeps its builder's defaults."""
     own = dict(state.get(role.name, {}))
     if variables := {**state.get(VARIABLES, {}), **own.get(VARIABLES, {})}:
         own[VARIABLES] = variables

@@ -76,7 +76,7 @@ async def test_rejected_variables_are_reported_and_the_rest_copied(
     ("arguments", "said"),
     [
         ((), "specify the other backend"),
-        (("--to", "memory:"), "ends with this command"),
+        (("--to", "memory:"), "is lost when this command exits"),
         (("--to", "missing.url"), "missing.url"),
     ],
 )

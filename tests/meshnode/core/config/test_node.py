@@ -56,7 +56,7 @@ def test_a_file_suffix_reads_the_value_from_a_file(tmp_path: Path, monkeypatch: 
     assert (config.otlp, config.sources["otlp"]) == ("http://user:pass@collector:4318", "MESHNODE_OTLP_FILE")
     assert config.key_file == Path("mesh.key")
     monkeypatch.setenv("MESHNODE_OTLP", "http://other:4318")
-    with pytest.raises(ConfigError, match="both give otlp"):
+    with pytest.raises(ConfigError, match="both set otlp"):
         Config()
     monkeypatch.delenv("MESHNODE_OTLP")
     monkeypatch.setenv("MESHNODE_OTLP_FILE", str(tmp_path / "missing"))
