@@ -200,7 +200,7 @@ def error_of(code: str, message: str, retry_after_s: float = 0.0) -> MeshError:
 
 
 def to_fault(error: BaseException) -> Fault:
-    """Convert an exception to a wire fault, using its code or, for other than a MeshError, its type name."""
+    """Convert an exception to a wire fault, with a MeshError's code or any other exception's type name."""
     from channels.errors import Fault  # imports msgspec, a tenth of a command's run time
 
     kind = kind_of(error)

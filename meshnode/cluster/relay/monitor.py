@@ -140,7 +140,7 @@ class AddressMonitor:
                 # A client that can dial every channel needs no inbound connections, as in earlier releases.
                 if contact.over_tcp or outbound or self._membership.me.role != "client":
                     failure = f"TCP {contact.endpoint} cannot relay for it ({protocol.describe_failure(error)})"
-                    raise Refused(f"{reason}, and {failure}; open either in the firewall", final=False) from None
+                    raise Refused(f"{reason}, and {failure}; allow either path in the firewall", final=False) from None
         await self._become_direct(hosts[0])
 
     async def _report_unreachable(self, contact: SeedContact) -> None:

@@ -87,7 +87,7 @@ class ModelBindings:
             chooser.preferred = value
 
         def evaluate() -> None:
-            """Evaluate on each call, so that a slow model loses traffic before the next periodic step."""
+            """Rerun the model choice on each request, so that a slow model loses traffic before the periodic step."""
             engine.evaluate(parameter_name, self._of_chooser(chooser), time.time())
 
         parameter = TunableParameter(
