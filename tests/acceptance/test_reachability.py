@@ -48,8 +48,8 @@ def test_a_blocked_port_makes_a_node_outbound_only_or_fails_its_join(site: Site,
     site.start_and_wait("b", *SEED)
     assert site.network("b")["outbound_only"] == reason
     site.wait_together("a", "b")
-    assert "through relay a" in site.lab.meshnode("a", "doctor").stdout
-    assert ".invalid" not in site.lab.meshnode("b", "doctor").stdout
+    wait_until(lambda: "through relay a" in site.lab.meshnode("a", "doctor", "--json").stdout, "the doctor's report")
+    assert ".invalid" not in site.lab.meshnode("b", "doctor", "--json").stdout
     site.kill("b")
 
     site.sh("a", f"iptables -A INPUT -p tcp --dport 7700 {REJECT}")

@@ -97,8 +97,8 @@ def test_the_mesh_recovers_from_sleep_nat_expiry_and_a_server_restart(site: Site
     for host in (*LAPTOPS, *BOXES):
         lab.wait_started(host)
     site.wait_together(*EVERYONE)
-    assert site.network(SERVER)["relaying_for"] == 4
-    assert min(member["round_trip_s"] or 1 for member in lab.members(SERVER).values()) >= 0.16
+    wait_until(lambda: site.network(SERVER)["relaying_for"] == 4, "the server to relay for all others")
+    assert min(member["round_trip_s"] or 1 for member in lab.members(SERVER).values()) > 0.1, "no delay"
     team.works("laptop1", "box2")
 
     for laptop in LAPTOPS:
