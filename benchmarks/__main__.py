@@ -27,6 +27,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),
     "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
     "relay": (["1"], "an outbound-only worker vs. a directly connected one"),
+    "rescoring": (["10000"], "rescoring a stored run vs. a script over JSON Lines"),
     "workers": ([], "worker processes"),
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
     "demos": (["--quick"], "quality and cost of consensus demo selection"),
