@@ -40,7 +40,7 @@ from meshnode.optimisation.autosave import open_history
 from meshnode.optimisation.base_state import default_base
 from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
-from meshnode.optimisation.lanes import Lane, Lanes, in_prompt_order, lanes_for
+from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
 from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.optimisation.search_space import Candidate, Domain, Space, State, Trial, best_of, digest
@@ -262,8 +262,7 @@ class Optimizer:
         if plan.budget_usd is None:  # otherwise the candidates tried before it runs out would all be alike
             numbered = in_prompt_order(numbered)
         slots = sum(member.slots for member in self._mesh.members() if can_run(member, self._program, plan.tags))
-        fitted = lanes_for(slots=slots, examples=len(self._examples), candidates=len(candidates))
-        lanes = fitted if plan.parallel is None else Lanes(plan.parallel)
+        lanes = Lanes(plan.parallel or lanes_for(slots, len(self._examples)))
         async with _group() as group:
             tasks = {number: group.create_task(self._try(number, candidate, lanes)) for number, candidate in numbered}
         return [trial for number in sorted(tasks) if (trial := tasks[number].result()) is not None]
@@ -299,12 +298,11 @@ class Optimizer:
             )
         return known
 
-    async def _evaluate(self, number: int, candidate: Candidate, lane: Lane) -> Trial | None:
+    async def _evaluate(self, number: int, candidate: Candidate, lane: int) -> Trial | None:
         if self._budget_error is not None:
             return None
         plan = self._plan
         over = [self._space.demos[index] for index in candidate.collect] if candidate.collect else self._examples
-        limits = SchedulerLimits(max_in_flight=lane.max_in_flight)
         settings = Settings(
             metric=plan.metric,
             distributed=plan.distributed,
@@ -318,10 +316,10 @@ class Optimizer:
             keep_results=bool(candidate.collect),
             run_id=self._run_id,
             # Hedged requests would waste the rate limit.
-            limits=limits if self._pace is None else replace(limits, hedge_factor=0.0),
+            limits=SchedulerLimits() if self._pace is None else replace(SchedulerLimits(), hedge_factor=0.0),
             seed=plan.seed + number,  # with one seed, concurrent candidates would all pick the same nodes
             pace=self._pace,
-            lane=lane.number,
+            lane=lane,
         )
         journal = None if self._history is None else self._history.journal(number)
         failures: list[Row] = []

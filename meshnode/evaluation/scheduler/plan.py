@@ -34,7 +34,6 @@ from __future__ import annotations
 
 import enum
 import heapq
-import math
 import random
 from collections import deque
 from dataclasses import dataclass, field
@@ -65,7 +64,6 @@ class SchedulerLimits:
     hedge_factor: a call is late after this multiple of the recent p95 duration; 0 disables hedging.
     hedge_share: the maximum fraction of sends that may be hedges while examples are queued.
     remember_lost: whether to wait for a lost, previously successful node after a host-specific failure.
-    max_in_flight: no new example is sent while this many calls are in flight.
     """
 
     tick_s: float = 0.02
@@ -77,7 +75,6 @@ class SchedulerLimits:
     hedge_least_ticks: int = 5
     hedge_samples: int = 8
     remember_lost: bool = True
-    max_in_flight: float = math.inf
 
 
 @dataclass(slots=True)
@@ -376,9 +373,7 @@ class Plan:
                 effects.append(self._send(example, node))
         for waiting in skipped:
             heapq.heappush(self._retry_queue, waiting)
-        while self._fresh and len(self._calls) < self._limits.max_in_flight:
-            if (node := choose(self._with_room(), self._rng)) is None:
-                break
+        while self._fresh and (node := choose(self._with_room(), self._rng)) is not None:
             effects.append(self._send(self._fresh.popleft(), node))
         return effects
 

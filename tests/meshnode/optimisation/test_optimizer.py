@@ -227,5 +227,3 @@ async def test_more_candidates_run_at_once_if_examples_cannot_fill_the_workers(s
     program = Recording()
     await optimize(as_mesh(mesh_with(program, slots=slots)), "qa", examples(), budget=12, distributed=True)
     assert {task.lane for task in program.tasks} == set(range(lanes))
-    if lanes > 4:  # the first candidates leave slots to the others
-        assert len({task.lane for task in [task for task in program.tasks if task.state][: 2 * slots]}) >= 8
