@@ -60,7 +60,7 @@ def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json:
     from meshnode.cli.run_rows import format_interval
 
     if as_json:
-        print_json({"runs": [{"variant": label, "run": None, **result} for label, result in results]})
+        print_json({"runs": [{"variant": label, **result} for label, result in results]})
         return
     further = list(dict.fromkeys(name for _, result in results for name in list(result.get("scores", ()))[1:]))
     columns = ("#score", "95 % interval", *(f"#{name}" for name in further), "#USD", "#median s", "#p95 s")

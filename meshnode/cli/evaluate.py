@@ -269,14 +269,13 @@ def request_options(
 
 
 def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool) -> None:
-    """Print a result. In JSON, "run" is null if the run was not stored."""
+    """Print a result."""
     from meshnode.evaluation.results import STATISTICS
 
     if not as_json:
         _print(result, rows.worst(), rows.predicted)
         return
     summary = {name: value for name, value in result.items() if name not in ("page", *STATISTICS)}
-    summary.setdefault("run", None)
     if rows.count:
         print_json_object(summary, "results", rows.all())
     else:

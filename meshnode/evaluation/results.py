@@ -17,7 +17,7 @@ from meshnode.usage import Use
 
 Mode: TypeAlias = Literal["distributed", "local"]
 #: The fields of a result that `meshnode runs show` has, but not `meshnode eval --json`.
-STATISTICS = ("interval", "latency_s", "cost_usd", "conditions")
+STATISTICS = ("name", "interval", "latency_s", "cost_usd", "conditions")
 
 
 class Row(msgspec.Struct, frozen=True):
@@ -134,7 +134,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
             "seconds": round(self.seconds, 3),
             "mode": self.mode,
         }
-        optional = ("infrastructure_failed", "scores", "metric_errors", "truncated", "mixed", "name", "model")
+        optional = ("infrastructure_failed", "scores", "metric_errors", "truncated", "mixed", "model")
         value |= {name: getattr(self, name) for name in optional if getattr(self, name)}
         if self.run is not None:
             value["run"] = self.run

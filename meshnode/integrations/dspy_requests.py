@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import logging
+from contextvars import ContextVar
 from typing import Any
 
 import dspy
@@ -19,6 +20,8 @@ from meshnode.programs.tasks.observation import SAMPLING, TaskObserver, current_
 #: The DSPy setting that takes the observer to DSPy's threads. The "_" prefix keeps it local.
 OBSERVER_SETTING = "_mesh_observer"
 
+_was_truncated: ContextVar[bool] = ContextVar("DSPy warned of truncation", default=False)
+
 
 def observer_here() -> TaskObserver | None:
     """Return the observer of the current evaluation task, if any."""
@@ -28,7 +31,9 @@ def observer_here() -> TaskObserver | None:
 
 @functools.cache
 def observe_requests() -> None:
-    """Install the wrappers, once."""
+    """Install the wrappers, once. Importing an older DSPy must not fail."""
+    if not hasattr(getattr(dspy, "BaseLM", None), "acall"):
+        return
     call, acall = dspy.BaseLM.__call__, dspy.BaseLM.acall
 
     @functools.wraps(call)
@@ -53,6 +58,7 @@ def _prepare(
     observer: TaskObserver, lm: Any, args: tuple[Any, ...], options: dict[str, Any]
 ) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
     """Apply the evaluation's options, and return the model and arguments to use for the request."""
+    _was_truncated.set(False)
     if observer.model and lm.model != PREFIX + observer.model:
         sampling = {name: value for name, value in lm.kwargs.items() if name in SAMPLING}
         lm = _mesh_model(observer.model).copy(cache=lm.cache, **sampling)
@@ -68,7 +74,8 @@ def _prepare(
 
 
 def _record(observer: TaskObserver, lm: Any, response: Any) -> Any:
-    observer.add_response(_name_of(lm), getattr(response, "model", None), getattr(response, "finish_reason", None))
+    finish_reason = getattr(response, "finish_reason", "length" if _was_truncated.get() else None)
+    observer.add_response(_name_of(lm), getattr(response, "model", None), finish_reason)
     return response
 
 
@@ -77,8 +84,8 @@ def _note_truncation(record: logging.LogRecord) -> bool:
 
     A call with a string, or any call in DSPy 3.4, returns only text, so the warning is the only sign.
     """
-    if "truncated" in str(record.msg) and (observer := observer_here()) is not None:
-        observer.add_response("", None, "length")
+    if "truncated" in str(record.msg):
+        _was_truncated.set(True)
     return True
 
 

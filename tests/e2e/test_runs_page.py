@@ -176,7 +176,7 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):  # n
     page.set_viewport_size({"width": 390, "height": 800})
     page.goto(f"{address}/runs")
     shown = page.locator("#run-rows tr", has_text="judged-again")
-    for text in ("judge", "0.00", "f1", "s ago", "node-1", "judged-again"):
+    for text in ("judge", "0.00", "f1", " ago", "node-1", "judged-again"):
         part = shown.get_by_text(text).first
         expect(part).to_be_visible()
         box = part.bounding_box()

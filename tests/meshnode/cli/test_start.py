@@ -114,7 +114,7 @@ async def test_a_started_node_serves_all_commands(start: Start, meshnode: Comman
 
     (tmp_path / "data.jsonl").write_text("".join(f'{{"text": "ab{i}", "answer": "{i}ba"}}\n' for i in range(10)))
     result = (await meshnode.run("eval", "reverse", "data.jsonl", "--metric", "exact", "--json")).json
-    assert set(result) == {"score", "examples", "failed", "results", "nodes", "retries", "seconds", "mode"}
+    assert set(result) == {"score", "examples", "failed", "results", "nodes", "retries", "seconds", "mode", "run"}
     assert (result["score"], result["examples"], result["failed"], result["nodes"]) == (100.0, 10, 0, {"a": 10})
     assert result["results"][3] == {"index": 3, "score": 1.0, "prediction": {"answer": "3ba"}, "error": None}
 
