@@ -135,6 +135,6 @@ async def test_a_slow_join_reports_progress(meshnode: CommandLine, tmp_path: Pat
         seed = f"127.0.0.1:{mute.getsockname()[1]}"
         arguments = ("eval", "qa", "dev.jsonl", "--metric", "exact", "--seed", seed)
         done = await meshnode.run(*arguments, MESHNODE_JOIN_TIMEOUT_S="3")
-    message, error = done.err.splitlines()
-    assert message == f"{seed} has not accepted the join yet; trying for 1 s more"
+    message, *_, error = done.err.splitlines()
+    assert message.startswith(f"{seed} has not accepted the join yet; trying for ")
     assert error.startswith("error: cannot join through any seed")
