@@ -14,17 +14,15 @@ def describe_votes(members: Sequence[Member], voters: Sequence[str], target: int
     nodes = [
         one for one in members if one.node_id in voters or (one.role == "node" and one.state in ("alive", "suspect"))
     ]
-    best = best_rank(rank(one) for one in nodes if one.state == "alive")
-    steadiest = next((one for one in nodes if one.state == "alive" and rank(one) == best), None)
+    alive = [one for one in nodes if one.state == "alive"]
+    down = [one for one in nodes if one.state in ("dead", "left")]  # voters, which keep their vote
 
     def reason(node: Member) -> str:
-        own = rank(node)
-        steadier = steadiest if own is not None and own > best else None
         if node.node_id in voters:
-            return _why_it_votes(node, steadier)
+            return _why_it_votes(node, _steadier(node, alive))
         if node.voter == "never":
             return "has --voter never"
-        if steadier is not None:
+        if (steadier := _steadier(node, [*alive, *down])) is not None:
             return f"{_traits(node)}, and {steadier.name} is steadier"
         if node.format < needed_format:
             return "its release is too old for the shared state"
@@ -37,7 +35,13 @@ def describe_votes(members: Sequence[Member], voters: Sequence[str], target: int
         for node in (nodes if voters else ())
     ]
     diskless = sum(node.diskless for node in nodes if node.node_id in voters)
-    return {"durability": _durability(len(voters), diskless) if voters else None, "votes": votes}
+    return {"durability": _durability(len(voters), diskless, len(down)) if voters else None, "votes": votes}
+
+
+def _steadier(node: Member, others: Sequence[Member]) -> Member | None:
+    """Return the steadiest of the others, if it is steadier than the node."""
+    own, best = rank(node), best_rank(map(rank, others))
+    return next((one for one in others if rank(one) == best), None) if own is not None and own > best else None
 
 
 def _why_it_votes(node: Member, steadier: Member | None) -> str:
@@ -58,8 +62,13 @@ def _traits(node: Member) -> str:
     return " and ".join(traits(node))
 
 
-def _durability(voters: int, diskless: int) -> str:
+def _durability(voters: int, diskless: int, down: int) -> str:
     majority = voters // 2 + 1
     memory = f" ({diskless} without a data directory)" if diskless else ""
-    tolerated = f"{voters - majority} may fail" if voters > majority else "writes stop if a voter fails"
+    spare = voters - down - majority
+    tolerated = (
+        f"{spare} may fail" if spare > 0 else "writes stop if a voter fails" if spare == 0 else "writes are paused"
+    )
+    if down:
+        tolerated = f"{down} {'is' if down == 1 else 'are'} down, so {tolerated}"
     return f"a write needs {majority} of {voters} voter{'s' if voters > 1 else ''}{memory}; {tolerated}"

@@ -59,6 +59,8 @@ async def test_a_server_does_not_leave_its_vote_to_diskless_nodes(nodes: Nodes, 
     await sees_voters(job, 1)
     await nodes.running.pop("server").stop()
     await until(lambda: "waiting for server" in job.health()["consensus"].get("problem", ""), "the diagnosis")
+    await until(lambda: "1 is down, so writes are paused" in job.status()["durability"], "the status to agree")
+    assert reasons(job)["job"] == (False, "has no data directory, and server is steadier")
     server = await nodes.start("server", data_dir=tmp_path)
     await nodes.crash("job")
     await server.variables.set("x", 2)
