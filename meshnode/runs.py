@@ -22,7 +22,7 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import node_registry
 from meshnode.core.text.json_text import from_json
-from meshnode.errors import ConfigError, InvalidInput, MeshError
+from meshnode.errors import ConfigError, InvalidInput, MeshError, Unreachable
 from meshnode.evaluation import conditions, forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 PAGE = 500
 
 
-def load(run: str = LAST, *, runs: str | None = None, node: str | None = None) -> KeptRun:
+def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> KeptRun:
     """Load a run by id or name, or the newest run.
 
     runs: a run store's URL. node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh. With
@@ -75,13 +75,14 @@ def load(run: str = LAST, *, runs: str | None = None, node: str | None = None) -
             return remote
         raise
     # This machine's copy of a detached run may be stale.
-    if runs is None and local.settings.get("detached") and (remote := _load_through_local_nodes(local.run_id)):
-        store.close()
-        return remote
+    with suppress(Unreachable):
+        if runs is None and local.settings.get("detached") and (remote := _load_through_local_nodes(local.run_id)):
+            store.close()
+            return remote
     return local
 
 
-def newest(limit: int = 20, *, runs: str | None = None, node: str | None = None) -> list[Run]:
+def newest(limit: int = 20, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> list[Run]:
     """Return the newest runs of a store, or of a node's mesh: id, kind, program, state, settings and summary."""
     if node is not None:
         listed = http_query(_find_node(node, runs), "/data/runs", {"limit": str(limit), "whole": "1"})
@@ -98,10 +99,10 @@ def find(store: Runs, run: str) -> KeptRun:
     return KeptRun(store, resolve_run(store, run))
 
 
-def _find_node(node: str, runs: str | None) -> node_registry.LocalNode:
+def _find_node(node: str | node_registry.LocalNode, runs: str | None) -> node_registry.LocalNode:
     if runs is not None:
         raise ConfigError("give either a run store or a node, not both")
-    return node_registry.find(node)
+    return node_registry.find(node) if isinstance(node, str) else node
 
 
 def _load_from_mesh(run: str, node: node_registry.LocalNode) -> KeptRun:
@@ -110,9 +111,16 @@ def _load_from_mesh(run: str, node: node_registry.LocalNode) -> KeptRun:
 
 
 def _load_through_local_nodes(run: str) -> KeptRun | None:
+    """Return None if no local node's mesh has the run. Raises Unreachable if one may have it, but cannot read it."""
+    unreachable = None
     for node in {node.mesh_id: node for node in node_registry.running()}.values():
         with suppress(MeshError):
-            return _load_from_mesh(run, node)
+            try:
+                return _load_from_mesh(run, node)
+            except Unreachable as error:
+                unreachable = error
+    if unreachable is not None:
+        raise unreachable
     return None
 
 

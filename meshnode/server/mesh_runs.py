@@ -81,6 +81,8 @@ class MeshRuns:
         try:
             return await self._query_any(query, params, node)
         except InvalidInput:
+            if record is None and (problem := self._mesh.state.freshness.problem):
+                raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
             if record is None or {self._mesh.me.node_id, *self._peers()}.intersection(_holders(record)):
                 raise
             raise Unreachable(f"all nodes with a copy of run {run} are down; start one of them") from None
@@ -88,7 +90,7 @@ class MeshRuns:
     async def compare(self, params: Mapping[str, str], node: str = "") -> bytes:
         """Compare `run` with `other`, which may be stored on another node."""
         if all([(await self._resolve(params[name])) == (params[name], None) for name in ("run", "other")]):
-            with suppress(InvalidInput):  # no rows are transferred if one node has both
+            with suppress(InvalidInput, Unreachable):  # no rows are transferred if one node has both
                 return await self.query("beside", params, node)
         loop = asyncio.get_running_loop()
 
