@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -55,7 +56,8 @@ def submit_detached(
     status = submit(program, examples, {**options, "name": name}, node=node, config=config)
     print_run_status(status, as_json=as_json)
     if not as_json:
-        print_status(f"get the result with `meshnode runs wait {status['run']}`")
+        command = ["meshnode", "runs", "wait", status["run"], *_connection_flags(node, config)]
+        print_status(f"get the result with `{shlex.join(command)}`")
     return status
 
 
@@ -102,6 +104,14 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
             "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store of {copies[0]}",
         }
     )
+
+
+def _connection_flags(node: str | None, config: Config | None) -> list[str]:
+    """Return the flags with which another command reaches the same mesh."""
+    if config is None:
+        return [] if node is None else ["--node", node]
+    key = [] if config.key_file is None else ["--mesh-key", str(config.key_file)]
+    return ["--seed", config.seeds[0], *key]
 
 
 def _submit_as_client(

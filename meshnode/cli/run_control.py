@@ -13,9 +13,10 @@ import click
 
 from meshnode.cli.detached import print_run_status
 from meshnode.cli.file_options import FILE
-from meshnode.cli.http_client import get, get_lines, post
+from meshnode.cli.http_client import NodeTarget, get, get_lines, post
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import print_json, print_status, print_table
+from meshnode.cli.temporary_node import seed_options
 from meshnode.errors import MeshError, error_of
 
 RECONNECT_S = 60.0
@@ -25,8 +26,9 @@ RETRY_S = 1.0
 @click.command()
 @click.argument("run", required=False)
 @node_option
+@seed_options
 @json_option
-def status(run: str | None, node: str | None, as_json: bool) -> None:
+def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
     """Show the progress of one detached run, or of all."""
     if run is not None:
         print_run_status(get(node, _path(run)), as_json=as_json)
@@ -43,9 +45,10 @@ def status(run: str | None, node: str | None, as_json: bool) -> None:
 @click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
 @node_option
+@seed_options
 @json_option
 def wait(
-    run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: str | None, as_json: bool
+    run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: NodeTarget, as_json: bool
 ) -> None:
     """Wait for a detached run and print its result.
 
@@ -81,8 +84,9 @@ def wait(
 @click.command()
 @click.argument("run")
 @node_option
+@seed_options
 @json_option
-def cancel(run: str, node: str | None, as_json: bool) -> None:
+def cancel(run: str, node: NodeTarget, as_json: bool) -> None:
     """End a detached run, keeping its finished rows."""
     print_run_status(post(node, f"{_path(run)}/cancel"), as_json=as_json)
 
@@ -90,8 +94,9 @@ def cancel(run: str, node: str | None, as_json: bool) -> None:
 @click.command()
 @click.argument("run")
 @node_option
+@seed_options
 @json_option
-def pause(run: str, node: str | None, as_json: bool) -> None:
+def pause(run: str, node: NodeTarget, as_json: bool) -> None:
     """Stop a detached run until it is resumed."""
     print_run_status(post(node, f"{_path(run)}/pause"), as_json=as_json)
 
@@ -103,8 +108,9 @@ def pause(run: str, node: str | None, as_json: bool) -> None:
 )
 @click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
 @node_option
+@seed_options
 @json_option
-def resume(run: str, budget: float | None, retry_failed: bool, node: str | None, as_json: bool) -> None:
+def resume(run: str, budget: float | None, retry_failed: bool, node: NodeTarget, as_json: bool) -> None:
     """Continue a paused or failed detached run."""
     body = {"budget": budget, "retry_failed": retry_failed}
     print_run_status(post(node, f"{_path(run)}/resume", body), as_json=as_json)
@@ -113,8 +119,9 @@ def resume(run: str, budget: float | None, retry_failed: bool, node: str | None,
 @click.command()
 @click.argument("run")
 @node_option
+@seed_options
 @json_option
-def delete(run: str, node: str | None, as_json: bool) -> None:
+def delete(run: str, node: NodeTarget, as_json: bool) -> None:
     """Delete all copies of a detached run."""
     deleted = post(node, f"{_path(run)}/delete")
     if as_json:
@@ -132,7 +139,7 @@ def _path(run: str) -> str:
     return f"/detached-runs/{quote(run, errors='replace')}"
 
 
-def _follow(run: dict[str, Any], node: str | None, take: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
+def _follow(run: dict[str, Any], node: NodeTarget, take: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
     """Pass each row to `take` once and return the result, reconnecting if the node goes away."""
     from meshnode.cli.eval_run import progress_bar
 

@@ -13,10 +13,12 @@ import click
 
 from meshnode.cli import run_control
 from meshnode.cli.file_options import FILE
+from meshnode.cli.http_client import NodeTarget
 from meshnode.cli.optimize_report import print_trials
 from meshnode.cli.options import json_option
 from meshnode.cli.output import brief, print_json, print_pairs, print_status, print_table, print_text
 from meshnode.cli.rescore import rescore
+from meshnode.cli.temporary_node import seed_options
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
@@ -48,8 +50,9 @@ for _command in (*run_control.COMMANDS, rescore):
 @click.option("--limit", metavar="N", type=click.IntRange(1), default=20, help="How many runs to list [20].")
 @runs_option
 @node_option
+@seed_options
 @json_option
-def list_runs(limit: int, url: str | None, node: str | None, as_json: bool) -> None:
+def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
     """List runs, the newest first."""
     from meshnode.evaluation.store.run_liveness import resume_hint, run_status
     from meshnode.runs import newest
@@ -83,9 +86,10 @@ def list_runs(limit: int, url: str | None, node: str | None, as_json: bool) -> N
 @click.option("--worst", metavar="N", type=click.IntRange(1), help="Show the N rows with the lowest scores.")
 @runs_option
 @node_option
+@seed_options
 @json_option
 def show(
-    run: str, rows: bool, failed: bool, worst: int | None, url: str | None, node: str | None, as_json: bool
+    run: str, rows: bool, failed: bool, worst: int | None, url: str | None, node: NodeTarget, as_json: bool
 ) -> None:
     """Show one run: settings, trials, and the score over time.
 
@@ -131,8 +135,9 @@ def show(
 )
 @runs_option
 @node_option
+@seed_options
 @json_option
-def diff(before: str, after: str, most: int, url: str | None, node: str | None, as_json: bool) -> None:
+def diff(before: str, after: str, most: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
     """Compare two runs.
 
     Shows the score difference, whether it is statistically significant, and the rows that changed.
@@ -154,8 +159,9 @@ def diff(before: str, after: str, most: int, url: str | None, node: str | None, 
 @click.option("--out", metavar="FILE", type=FILE, required=True, help="A .csv, .jsonl or .parquet file.")
 @runs_option
 @node_option
+@seed_options
 @json_option
-def export(run: str, out: Path, url: str | None, node: str | None, as_json: bool) -> None:
+def export(run: str, out: Path, url: str | None, node: NodeTarget, as_json: bool) -> None:
     """Write a run's inputs, outputs and scores to a file, in input order.
 
     An optimisation exports the rows of its best trial.

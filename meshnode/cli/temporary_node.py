@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
@@ -15,19 +16,26 @@ from meshnode.cli.http_client import get
 from meshnode.cli.node_options import load
 from meshnode.cli.output import print_status
 from meshnode.core.addresses import join_address, split_address
-from meshnode.core.host.node_registry import running
+from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.host.system_info import working_directory
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
     from meshnode import Node
     from meshnode.core.config.node import Config
-    from meshnode.core.host.node_registry import LocalNode
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 #: Settings that a client must share with its mesh.
 _SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport", "direct_links")
+
+_mesh_key_option = click.option(
+    "--mesh-key",
+    "key_file",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="The mesh key. Defaults to the key of a local node in that mesh.",
+)
 
 
 def temporary_node_options(to_do: str) -> Callable[[Command], Command]:
@@ -41,13 +49,7 @@ def temporary_node_options(to_do: str) -> Callable[[Command], Command]:
         click.option(
             "--seed", metavar="HOST:PORT", multiple=True, help=f"Join this node's mesh as a client, and {to_do} there."
         ),
-        click.option(
-            "--mesh-key",
-            "key_file",
-            metavar="FILE",
-            type=click.Path(path_type=Path),
-            help="The mesh key. Defaults to the key of a local node in that mesh.",
-        ),
+        _mesh_key_option,
     )
 
     def with_options(command: Command) -> Command:
@@ -58,13 +60,51 @@ def temporary_node_options(to_do: str) -> Callable[[Command], Command]:
     return with_options
 
 
-def temporary_node_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -> Config:
+def seed_options(command: Command) -> Command:
+    """Add --seed and --mesh-key to a command that uses the HTTP API. They make its `node` a temporary client."""
+
+    @functools.wraps(command)
+    def with_client(*, seed: tuple[str, ...], key_file: Path | None, node: str | None, **others: Any) -> Any:
+        if not seed:
+            return command(node=node, **others)
+        if node is not None:
+            raise click.BadParameter("cannot be combined with --node; give one of them", param_hint="--seed")
+        with _http_client_node(temporary_node_config(None, seed, key_file, http=True)) as client:
+            return command(node=client, **others)
+
+    seed_option = click.option(
+        "--seed", metavar="HOST:PORT", multiple=True, help="Join this node's mesh as a client. No local node is needed."
+    )
+    return cast("Command", seed_option(_mesh_key_option(with_client)))
+
+
+@contextmanager
+def _http_client_node(config: Config) -> Iterator[LocalNode]:
+    """Run a node in a background thread. It is not registered, so other commands do not find it."""
+    from meshnode.core.logs import configure_logs
+    from meshnode.node.blocking_client import BlockingMesh
+
+    class Client(BlockingMesh):
+        def endpoint(self) -> LocalNode:
+            ready = self._node.ready
+            fingerprint = ready.get("tls_fingerprint")
+            return LocalNode(ready["http"], self._node.token, tls=bool(fingerprint), tls_fingerprint=fingerprint)
+
+    configure_logs(config.log_level)
+    client = Client(config)
+    with client:
+        yield client.endpoint()
+
+
+def temporary_node_config(
+    app: str | None, seeds: tuple[str, ...], key_file: Path | None, *, http: bool = False
+) -> Config:
     """Build a temporary node's configuration, copying connection settings from a local member of the mesh.
 
     Raises ConfigError.
     """
     given: dict[str, Any] = {"role": "client" if seeds else "node", "seeds": seeds or None, "app": app}
-    given |= {"port": 0, "http": False, "log_level": "warning", "key_file": key_file}
+    given |= {"port": 0, "http": http, "http_bind": "127.0.0.1", "log_level": "warning", "key_file": key_file}
     config = load(None, **given)
     if not config.seeds:
         return config
@@ -85,7 +125,7 @@ async def run_temporary_node(config: Config) -> AsyncIterator[Node]:
         print_status(f"{seeds} has not accepted the join yet; trying for {seconds_left} s more")
 
     node = Node(config)
-    progress = asyncio.create_task(report_join_progress(config, report, pause_s=2.0))
+    progress = asyncio.create_task(report_join_progress(config, report))
     try:
         await node.start()
     finally:

@@ -26,6 +26,10 @@ def test_detached_commands_give_the_results_of_attached_ones(cluster: Cluster, t
     cluster.meshnode("optimize", *evaluation[1:], "--vary", "k=1,2", "--max-trials", "2", "--detach")
     assert len(cluster.json("runs", "wait", "last")["trials"]) == 2
 
+    seed, exported = ("--seed", node.seed), tmp_path / "rows.jsonl"
+    assert cluster.json("runs", "wait", "nightly", *seed) == waited
+    assert cluster.json("runs", "export", "nightly", "--out", str(exported), *seed)["rows"] == 3
+
     with meshnode.connect(node.seed) as mesh:
         assert mesh.detached.evaluate("picky", data).wait().score == attached["score"]
         assert [one.status for one in mesh.detached.list()] == ["done"] * 4
