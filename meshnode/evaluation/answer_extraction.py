@@ -44,11 +44,16 @@ _NUMBER = re.compile(
 #: Markers that precede the result. GSM8K's `####` is one only before a number, unlike a Markdown heading.
 _RESULT = re.compile(
     r"(?<!#)####(?=\s*[-+$€£¥*]*\.?\d)(?!\s*\d+[.):] +[^\W\d])"
-    r"|\b(?:final answer\b(?! is)|answer\**(?: is\b|:|\s*=))(?!\W*not\b)"
+    r"|\b(?:final answer\b(?! is)|answer[*\"]*(?: is\b|:|\s*=))(?!\W*not\b)"
     r"|\b(?:antwort|ergebnis)(?: ist|:)|\br[ée]ponse(?: est|\s*:)|答案|答え",
     re.IGNORECASE,
 )
 _CALCULATION = re.compile(r"(?:[-+*/\u00d7\u00f7x ()$%.,\d])*=(?=[ $*]*-?\.?\d)")
+#: Numbers that are not the result: a rejected one, and those of a remark in brackets that ends the response.
+_ASIDE = re.compile(r"(?<=\w), not [$€£¥]?-?\d[\d.,]*|(?<=[\w*%]) \([^()]*[^\W\d]{3}[^()]*\)\W*$")
+_BOLD_NUMBER = re.compile(r"\*\*([-$€£¥]*\d[\d.,/]*%?(?: [^\W\d]+){0,2}\.?)\*\*")
+#: A fraction with a sum in it, whose parts must not be read as its value.
+_COMPOUND_FRACTION = re.compile(r"\([^()]+[-+][^()]+\)/(?:\([^()]*\)|[\d.]+)|(?<![\d.])[\d.]+/\([^()]+[-+][^()]+\)")
 _VULGAR_FRACTION = re.compile("[\u00bc-\u00be\u2150-\u215e]")
 _DECIMAL = r"\d+(?:\.\d+)?"
 _FACTOR = rf"(?<![\d.])(?:({_DECIMAL}) ?)?"
@@ -76,12 +81,12 @@ _NUMBER_WORDS = {word: float(number) for number, word in enumerate(_WORDS.split(
 
 
 def number_of(value: Any) -> float | None:
-    """Extract a number: the boxed one, the first after "answer is" or `####`, otherwise the last, or None."""
+    """Extract a number: the boxed one, the first after "answer is" or `####`, a final bold one, the last, or None."""
     if isinstance(value, bool) or value is None:
         return None
     if isinstance(value, int | float):
         return float(value)
-    text = _evaluated(_conclusion(value))
+    text = _evaluated(_COMPOUND_FRACTION.sub(" ", _conclusion(value)))
     start = max((mark.end() for mark in _RESULT.finditer(text)), default=None)
     if start is not None and (found := _NUMBER.search(text[start:])):
         while calculation := _CALCULATION.match(found.string, found.end()):  # "the answer is 3 + 4 = 7"
@@ -91,7 +96,10 @@ def number_of(value: Any) -> float | None:
         return _float_of(found)
     if (word := _NUMBER_WORDS.get(text[start:].strip(" \n*.:!").lower())) is not None:
         return word
-    numbers = list(_NUMBER.finditer(text))
+    last_sentence = re.split(r"\n|[.!?]\**\s", text.strip())[-1]
+    if len(bold := _BOLD_NUMBER.findall(last_sentence)) == 1 and "=" not in last_sentence.rpartition("**")[2]:
+        text = bold[0]
+    numbers = list(_NUMBER.finditer(_ASIDE.sub("", text))) or list(_NUMBER.finditer(text))
     return _float_of(numbers[-1]) if numbers else None
 
 
@@ -136,15 +144,20 @@ _RULED_OUT = re.compile(
 )
 #: An explicit answer. It has no letter if it rejects all options or names several.
 _STATED = re.compile(
-    r"(?i:\b(?:answer|antwort|r[ée]ponse)\b[*_]*(?:\s+(?:is|ist|est|would be|must be|should be))?|答案[是为]?|答えは)"
+    r"(?i:\b(?:answer|antwort|r[ée]ponse|(?:correct|best|right) (?:option|choice))\b[*_\"]*"
+    r"(?:\s+(?:is|ist|est|would be|must be|should be|-))?|答案[是为]?|答えは)"
     rf"[\s:=*]*{_KIND}?{_OPEN}(?:(?i:none|neither)\b|[A-Z]{_CLOSE}(?: or | and |/){_OPEN}[A-Z]{_CLOSE}\s*(?:[.!\n]|$)"
     rf"|({_CAPITAL}|[a-z](?=[)\]*$]|\s*(?:[,!\n]|\.(?!\w)|$))))"
 )
 _CHOSEN = (
     re.compile(rf"(?<![\w']){_OPEN}([A-Z]){_CLOSE} is (?:the )?(?:correct|right|best|answer)\b"),
-    re.compile(rf"(?i:\b(?:option|choice|choose|pick|select)\b(?:\s+is)?)[\s:=]*{_OPEN}({_CAPITAL})"),
+    re.compile(rf"(?i:\b(?:choose|pick|select|go with)\b)[\s:=]*{_KIND}?{_OPEN}({_CAPITAL})"),
+    # The letter comes first, and the explanation may name other options. A list of all options is no choice.
+    re.compile(r"^[*(]*([A-Z])(?:[).]|\**\n)(?!(?s:.*)(?:\s[*(]*[A-Z]\)|\n[*(]*[A-Z]\.))"),
+    re.compile(rf"(?i:\b(?:option|choice)\b(?:\s+is)?)[\s:=]*{_OPEN}({_CAPITAL})"),
+    re.compile(rf"(?i:\b(?:so|thus|therefore|hence|it's|it is),?) {_OPEN}([A-Z]){_CLOSE}[.!]?$"),
     re.compile(r"^\W*([A-Z])(?:\s*[).:\]*]|\s+-\s|\s*\n)"),
-    re.compile(r"^\W*([a-z])\)"),
+    re.compile(r"^\W*([a-z])(?:\)|\. )"),
     re.compile(r"(?:^|\s)[(\[*$]+([A-Z])[)\]*$]+"),
 )
 

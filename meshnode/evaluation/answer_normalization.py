@@ -5,6 +5,7 @@ whitespace.
 That was designed for names and phrases, so this version preserves:
 
     signs and decimal points   "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000"
+    operators                  "x+1" is not "x-1", "x<3" not "x>3", "C++" not "C#"
     a lone article             "A" is a multiple-choice answer
     lone punctuation           "+" is not "-"
 
@@ -34,6 +35,7 @@ _THOUSANDS = re.compile(r"(?<![\d.,])(\d{1,3}(?:,\d{3})+)(?![\d,])")
 _SIGN = re.compile(r"(?<![\w)\]%.-])-(?=[$€£¥]?\.?\d)")
 _POINT = re.compile(r"(?<!\w)\.(?=\d)")
 _WITHIN = re.compile(r"(?<=\d)[^\w\s](?=\d)")
+_OPERATOR = re.compile(r"(?<=\w)\++|(?<=\b[a-z])#(?!\w)|(?:(?<=\b[a-z])|(?<=\b[a-z] ))[<>]=?(?= ?-?\d)")
 _PROTECT = {mark: chr(0xE000 + place) for place, mark in enumerate(string.punctuation)}
 _RESTORE = str.maketrans({kept: mark for mark, kept in _PROTECT.items()})
 _PUNCTUATION = str.maketrans("", "", string.punctuation)
@@ -56,6 +58,7 @@ def normalize_together(*texts: str) -> list[str]:
 
 
 def _without_punctuation(text: str) -> str:
+    text = _OPERATOR.sub(lambda found: "".join(_PROTECT[mark] for mark in found[0]), text)
     if any(letter.isdigit() for letter in text):
         text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text)
         text = _SIGN.sub(_PROTECT["-"], _POINT.sub("0" + _PROTECT["."], text))
@@ -89,6 +92,7 @@ def without_latex(text: str) -> str:
 
 def _plain_fraction(found: re.Match[str]) -> str:
     whole, over, under = found[1], (found[2] or found[3] or "").strip(), (found[4] or found[5] or "").strip()
+    over, under = (f"({part})" if "+" in part[1:] or "-" in part[1:] else part for part in (over, under))
     if under.startswith("-"):
         over, under = f"-{over}".removeprefix("--"), under[1:]
     return f"{whole.strip() + ' ' if whole else ''}{over}/{under}"
