@@ -8,6 +8,7 @@ from itertools import product
 from math import fsum
 from pathlib import Path
 from statistics import fmean, stdev
+from textwrap import shorten
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -189,6 +190,9 @@ def evaluate(
                 else:
                     result = evaluate_on_node(program, found.examples, given | variant, node, keep, rows.take)
                 labelled.append((label, result))
+                if not is_single and (error := next((row.error for row in rows.worst() if row.error), None)):
+                    example = f"{error.type}: {shorten(error.message, 200)}"
+                    print_status(f"{label or f'run {number + 1}'}: {result['failed']} rows failed, e.g. {example}")
                 if is_single:
                     try:
                         rows.commit(all_failed=result["examples"] == result.get("failed", 0))
