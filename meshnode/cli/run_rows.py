@@ -72,7 +72,8 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
     for which, changes in zip(("before", "after"), found.mixed, strict=True):
         if changes:
             apart[f"{which} is mixed"] = "; ".join(changes)
-    scores = {"before": f"{found.before:.2f}  {before.run_id}", "after": f"{found.after:.2f}  {after.run_id}"}
+    first_score, second_score = (found.before, found.after) if found.pairs else (before.score, after.score)
+    scores = {"before": f"{first_score:.2f}  {before.run_id}", "after": f"{second_score:.2f}  {after.run_id}"}
     if "metric" in found.apart or not found.pairs:
         print_pairs({**scores, **apart, "difference": verdict(found)})
         return

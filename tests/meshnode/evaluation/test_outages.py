@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from meshnode import runs
+from meshnode.cli.run_rows import print_comparison
 from meshnode.errors import MeshTimeout, Overloaded, RemoteError, UnknownMethod
 from meshnode.evaluation import outages
 from meshnode.evaluation.coordinator import evaluate
@@ -65,6 +66,18 @@ async def test_outage_is_left_out_of_a_diff_and_repaired_by_a_retry(tmp_path, sc
         assert rows(retried) == rows(good)
         assert after.scores() == before.scores()
         assert not after.infrastructure_failures()
+
+
+async def test_a_diff_without_comparable_rows_shows_each_runs_own_score(tmp_path, capsys):
+    url, down = f"sqlite:///{tmp_path}/runs", set()
+    mesh, _ = mesh_of(1, unavailable_for(down))
+    good = await evaluate(as_mesh(mesh), "qa", examples(4), runs=url)
+    down.update(range(4))
+    bad = await evaluate(as_mesh(mesh), "qa", examples(4), runs=url)
+    with runs.load(good.run, runs=url) as before, runs.load(bad.run, runs=url) as after:
+        print_comparison(before, after, 0)
+    assert good.score > 0
+    assert f"{good.score:.2f}  {good.run}" in capsys.readouterr().out
 
 
 async def test_evaluation_waits_out_an_outage_and_reports_why(monkeypatch):
