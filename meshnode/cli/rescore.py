@@ -10,7 +10,7 @@ import click
 
 from meshnode.cli.dataset_options import metrics_option
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_pairs, reserve_stdout
+from meshnode.cli.output import print_json, print_pairs, print_status, reserve_stdout
 from meshnode.cli.temporary_node import temporary_node_options
 
 
@@ -82,4 +82,8 @@ def rescore(
         counts = {"examples": result["examples"], "failed": format_failed(result)}
         print_pairs({**score_pairs(result), **counts, **spent, "run": result["run"]})
     print_warnings(result)
+    if result["failed"]:
+        print_status(
+            f"{result['failed']} rows failed; for the errors, run `meshnode runs show {result['run']} --failed`"
+        )
     exit_by_score([result], None)
