@@ -30,5 +30,5 @@ async def test_spend_and_run_lookups_report_the_outage(
     with registered(laptop.ready, laptop.token):
         assert await asyncio.to_thread(get, "laptop", "/models/spent") == []
         assert "warning: shared state is stale on this node" in capsys.readouterr().err
-        with pytest.raises(Unreachable, match=r"no reachable node has run nightly.*waiting for office"):
-            await asyncio.to_thread(runs.load, "nightly")
+        with pytest.raises(Unreachable, match=r"no reachable node has run never-started.*waiting for office"):
+            await asyncio.to_thread(runs.load, "never-started")
