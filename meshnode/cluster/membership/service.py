@@ -378,6 +378,9 @@ class Membership:
             case Send():
                 if isinstance(effect.message, Ping):
                     self._round_trips.sent(effect.message.sequence, effect.message.target, self._now())
+                    if (target := self._swim.member(effect.message.target)) is not None and target.state == "dead":
+                        # It may have restarted, and would drop a datagram that is bound to its previous process.
+                        self._envelope.moved(effect.address)
                 # Do not bind a ping to a node id, so that a different node at that address can respond.
                 self._send(effect.address, effect.message, "" if isinstance(effect.message, Ping) else effect.peer)
             case SendReliable():

@@ -110,3 +110,19 @@ async def test_a_member_starts_without_its_seed_and_rejoins_later(nodes: Nodes, 
     await nodes.start("server", **server)
     await until(lambda: node.variables.freshness == "current", "the laptop to rejoin")
     assert await node.variables.get("x") == 7
+
+
+@pytest.mark.parametrize("is_declared_dead", [True, False])
+async def test_peers_find_a_founder_that_crashed_before_it_stored_them(
+    is_declared_dead: bool, nodes: Nodes, key: Path, tmp_path: Path
+) -> None:
+    settings = {"port": free_base(), "key_file": key, "data_dir": tmp_path / "a", "seeds": []}
+    await nodes.start("a", **settings)
+    peers = [await nodes.start(name, key_file=key) for name in "bc"]  # two, so that neither retries its seed
+    await until(lambda: all(alive(peer) == {"a", "b", "c"} for peer in peers), "all to meet")
+    await nodes.crash("a")
+    (tmp_path / "a" / "peers.json").unlink(missing_ok=True)
+    if is_declared_dead:
+        await until(lambda: all("dead" in {one.state for one in peer.members()} for peer in peers), "the death")
+    a = await nodes.start("a", **settings)
+    await until(lambda: all(alive(node) == {"a", "b", "c"} for node in (a, *peers)), "the rejoin")
