@@ -17,6 +17,9 @@ from tests.simulation.replication.world import live_through
 
 SEEDS = max(3, int(os.environ.get("SEEDS", "0")) // 50)  # each takes as long as fifty of the core alone
 FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
+#: A seed does not fix every choice of the services, and some mutations show in under half of the runs. The search stops
+#: at the first detection.
+MUTATION_SEEDS = 60
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
@@ -60,20 +63,20 @@ def ignore_entries_after_the_commit_hint(patch: Patch) -> None:
     patch.setattr(restart, "_enforced_state", lambda _: None)
 
 
-def run_blackouts() -> None:
-    for seed in range(FIRST_SEED, FIRST_SEED + 2 * SEEDS):
+def run_blackouts(count: int) -> None:
+    for seed in range(FIRST_SEED, FIRST_SEED + count):
         live_through(seed, chaos=False)
 
 
 def test_no_node_reads_older_state_after_a_blackout() -> None:
-    run_blackouts()
+    run_blackouts(2 * SEEDS)
 
 
 @pytest.mark.parametrize("mutate", [trust_the_snapshot_alone, ignore_entries_after_the_commit_hint])
 def test_a_faulty_recovery_is_noticed(mutate: Callable[[Patch], None], monkeypatch: Patch) -> None:
     mutate(monkeypatch)
     with pytest.raises(AssertionError, match="before its restart"):
-        run_blackouts()
+        run_blackouts(MUTATION_SEEDS)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +89,7 @@ def test_a_faulty_recovery_is_noticed(mutate: Callable[[Patch], None], monkeypat
     ids=lambda each: each.__name__,
 )
 def test_a_broken_rule_is_noticed(mutate: Callable[[Patch], None], monkeypatch: Patch) -> None:
-    for seed in range(12):
+    for seed in range(MUTATION_SEEDS):
         with monkeypatch.context() as broken:
             mutate(broken)
             try:
@@ -94,4 +97,4 @@ def test_a_broken_rule_is_noticed(mutate: Callable[[Patch], None], monkeypatch: 
             except (AssertionError, MeshError) as noticed:
                 print(f"{mutate.__name__}: seed {seed}: {noticed}")
                 return
-    pytest.fail("the mutation was not detected in 12 seeds")
+    pytest.fail(f"the mutation was not detected in {MUTATION_SEEDS} seeds")
