@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 # Both are reached on failure only.
@@ -37,6 +37,15 @@ def wait_until(condition: Callable[[], Any], what: str = "a condition", within_s
             if value := condition():
                 return value
         time.sleep(_pause(began, what, within_s, 0.01))
+
+
+def have_voters(statuses: Iterable[Mapping[str, Any]], count: int) -> bool:
+    """Return whether these node statuses agree on a leader and `count` voters, so that a minority may now fail.
+
+    The count alone is not enough: during joint consensus the previous voters, often just the founder, are still needed.
+    """
+    views = {(one["leader"], len(one["voters"]), one["log"].get("joint_consensus", False)) for one in statuses}
+    return len(views) == 1 and all(leader and voters == count and not joint for leader, voters, joint in views)
 
 
 def _pause(began: float, what: str, within_s: float, least_s: float) -> float:

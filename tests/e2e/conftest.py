@@ -20,8 +20,9 @@ import pytest
 
 from tests.commands import COMMANDS, Process
 from tests.commands import ROOT as ROOT
-from tests.waiting import wait_until
+from tests.waiting import have_voters, wait_until
 
+VOTERS = 5  # the default of the `voters` setting
 PATIENCE_S = 200.0  # reached on failure only
 APP = "tests.e2e.app:app"
 
@@ -129,14 +130,34 @@ class Cluster:
         return self.collect()[0]
 
     def start_many(self, count: int, *arguments: str) -> list[RunningNode]:
-        """Start a founder and `count - 1` nodes seeded with its address; wait until all see each other alive."""
+        """Start a founder and `count - 1` nodes seeded with its address; wait until membership and voters settle."""
         founder = self.start("node-1", arguments=arguments)
         for number in range(2, count + 1):
             self.launch(f"node-{number}", founder.seed, arguments=arguments)
         nodes = [founder, *self.collect()]
         for node in nodes:
             self.wait_for_states(node, alive=count)
+        self.wait_for_voters(*nodes)
         return nodes
+
+    def wait_for_voters(self, *nodes: RunningNode) -> None:
+        """Wait until as many of these equally steady nodes vote as can. Until then, only the founder may."""
+        count = min(VOTERS, len(nodes) if len(nodes) % 2 else len(nodes) - 1)
+
+        def settled() -> bool:
+            voters = [one for one in map(self.status, nodes) if one["node_id"] in one["voters"]]
+            return len(voters) == count and have_voters(voters, count)
+
+        wait_until(settled, f"{count} voters")
+
+    def leader(self, *nodes: RunningNode) -> RunningNode:
+        """Wait until one of these nodes leads, and return it."""
+
+        def leading() -> RunningNode | None:
+            return next((node for node in nodes if self.status(node)["leader"] == node.ready["node_id"]), None)
+
+        found: RunningNode = wait_until(leading, "a leader")
+        return found
 
     def meshnode(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run the command line."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,10 @@ CALLS = 60  # from all nodes at once
 
 
 async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
-    arrived: list[Any] = []
+    arrived: list[float] = []
 
     async def count(asked: Any, write: Any) -> None:
-        arrived.append(asked)
+        arrived.append(time.monotonic())
         await completion("hello")(asked, write)
 
     async with Stub(count) as stub:
@@ -40,20 +41,20 @@ async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_pa
 
         headers = {"authorization": f"Bearer {key}"}
         async with httpx.AsyncClient(headers=headers, timeout=None, limits=httpx.Limits()) as client:
+            began = time.monotonic()
             asked = [asyncio.ensure_future(ask(client, nodes[n % NODES], n)) for n in range(CALLS)]
-            await asyncio.to_thread(wait_until, lambda: len(arrived) >= LIMIT // 3, "the first calls")
-            leader = (await asyncio.to_thread(cluster.status, nodes[0]))["leader"]
-            (killed,) = [node for node in nodes if node.ready["node_id"] == leader]
+            # The lower bound comes first, because quota leased to the killed node is lost for a minute.
+            await asyncio.to_thread(wait_until, lambda: len(arrived) >= LIMIT // 2, "half of the limit to be used")
+            killed = await asyncio.to_thread(cluster.leader, *nodes)
             await asyncio.to_thread(killed.kill)
-            left = next(node for node in nodes if node is not killed)
+            successor = await asyncio.to_thread(cluster.leader, *(node for node in nodes if node is not killed))
 
             def all_wait_or_are_done() -> bool:
-                waiting = sum(get(left.http, "/models/limits")["waiting"].values())
+                waiting = sum(get(successor.http, "/models/limits?model=gpt")["waiting"].values())
                 return waiting + sum(one.done() for one in asked) >= CALLS
 
-            await asyncio.to_thread(wait_until, all_wait_or_are_done, "all others to wait")
-            # The test takes seconds, so every request falls within the one-minute window.
-            assert LIMIT // 2 <= len(arrived) <= LIMIT
+            await asyncio.to_thread(wait_until, all_wait_or_are_done, "all others to wait for the limit")
+            assert sum(at < began + 60 for at in arrived) <= LIMIT
             for one in asked:
                 one.cancel()
             await asyncio.gather(*asked, return_exceptions=True)

@@ -159,6 +159,7 @@ class Replica:
             "leader_changes": self.leader_changes,
             "lost_logs": dict(self._lost_logs),
             "has_forgotten": self._has_lost_log,
+            "joint_consensus": bool(self.configuration.outgoing),
             **self._store.statistics(),
         }
 
