@@ -60,8 +60,9 @@ class ChangeFeed:
         # Commands after this index are all in `_recent`.
         self._complete_after = machine.index
         self.applied_index = machine.index
-        self._wakeups: set[asyncio.Event] = set()
-        self._pausing: set[asyncio.Event] = set()
+        # Lists, so that streams wake in a reproducible order.
+        self._wakeups: list[asyncio.Event] = []
+        self._pausing: list[asyncio.Event] = []
         self._followers: dict[tuple[str, int], _Follower] = {}
 
     def add(self, applied_index: int, stretches: list[CommandRun]) -> None:
@@ -117,13 +118,13 @@ class ChangeFeed:
 
     async def _pause(self, seconds: float) -> None:
         event = asyncio.Event()
-        self._pausing.add(event)
+        self._pausing.append(event)
         timer = asyncio.get_running_loop().call_later(seconds, event.set)
         try:
             await event.wait()
         finally:
             timer.cancel()
-            self._pausing.discard(event)
+            self._pausing.remove(event)
 
     def reached(self, peer: str, raw: bytes) -> None:
         """Record a follower's `FollowerPosition` progress report."""
@@ -143,7 +144,7 @@ class ChangeFeed:
         is the newest state format it supports.
         """
         wakeup = asyncio.Event()
-        self._wakeups.add(wakeup)
+        self._wakeups.append(wakeup)
         progress = self._followers[follower] = _Follower()
         sent_leader: str | None = None
         sent_replicas: Replicas | None = None
@@ -179,7 +180,7 @@ class ChangeFeed:
                     except TimeoutError:
                         yield FeedPart(index, leader, is_complete=self._is_complete(index))
         finally:
-            self._wakeups.discard(wakeup)
+            self._wakeups.remove(wakeup)
             if self._followers.get(follower) is progress:
                 del self._followers[follower]
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,14 +20,19 @@ from tests.simulation.replication.world import live_through
 
 SEEDS = max(3, int(os.environ.get("SEEDS", "0")) // 50)  # each takes as long as fifty of the core alone
 FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
-#: A seed does not fix every choice of the services, and some mutations show in under half of the runs. The search stops
-#: at the first detection.
-MUTATION_SEEDS = 60
+MUTATION_SEEDS = 12  # the search stops at the first detection
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
 def test_invariants_hold_in_every_history(seed: int) -> None:
     live_through(seed)
+
+
+def test_a_seed_gives_the_same_history_in_another_process() -> None:
+    script = "from tests.simulation.replication.world import live_through; print(live_through(0))"
+    environment = {**os.environ, "PYTHONHASHSEED": "1"}
+    output = subprocess.check_output([sys.executable, "-c", script], env=environment, cwd=Path(__file__).parents[3])
+    assert int(output.split()[-1]) == live_through(0)  # the log precedes it
 
 
 Patch = pytest.MonkeyPatch

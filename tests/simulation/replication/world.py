@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import zlib
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import pairwise
 from math import inf
@@ -167,7 +168,10 @@ class World:
         elif kind == "write":
             action, work = (kind, value), variables.set(name, value)
         else:
-            expected = variables.peek(name, "")
+            try:
+                expected = variables.peek(name, "")
+            except NoLeader:  # the node has restarted and has no state yet
+                return
             action, work = (kind, expected, value), variables.cas(name, expected, value)
         operation = Operation(self.loop.time(), action, client=node.name)
         self.history[name].append(operation)
@@ -225,8 +229,10 @@ def simulated(world: World, seed: int) -> Iterator[None]:
             chance.setstate(before)
 
 
-def live_through(seed: int, *, chaos: bool = True) -> None:
+def live_through(seed: int, *, chaos: bool = True) -> int:
+    """Run one history and return a checksum of its client operations and their times."""
     loop = VirtualLoop()
     world = World(seed, loop)
     with simulated(world, seed):  # outside the coroutine, which a mutant may never finish
         run(loop, world.run(chaos=chaos))
+    return zlib.crc32(repr((world.history, loop.time())).encode())
