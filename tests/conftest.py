@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import random
 import signal
 import sys
 import tempfile
@@ -16,8 +17,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
+from channels.rng import chance
 from meshnode.core.logs import log_as_a_library
 from tests.node_logs import NODE_LOGS
 from tests.redis_server import RedisServer, need_redis
@@ -25,9 +27,18 @@ from tests.redis_server import RedisServer, need_redis
 # Tests allocate many long-lived objects, so the default threshold wastes time on collections.
 gc.set_threshold(20_000)
 
-# No deadline: a busy machine can delay any example. Each run draws new examples.
-settings.register_profile("no deadline", deadline=None, max_examples=int(os.environ.get("EXAMPLES", "50")))
-settings.load_profile("no deadline")
+# No time limits: a busy machine can delay any example. Every run draws the same examples unless EXAMPLES is set.
+_untimed = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+if "EXAMPLES" in os.environ:
+    settings.register_profile("meshnode", _untimed, max_examples=int(os.environ["EXAMPLES"]), derandomize=False)
+else:
+    settings.register_profile("meshnode", _untimed, max_examples=50, derandomize=True, database=None)
+    # Hypothesis also draws the literals of the project's imported modules, which depend on what a worker ran before.
+    with suppress(ImportError):  # older versions do not
+        from hypothesis.internal.conjecture import providers
+
+        providers._get_local_constants = lambda: providers._local_constants
+settings.load_profile("meshnode")
 
 # Ignore the developer's configuration file. Subprocesses inherit this.
 os.environ["MESHNODE_CONFIG_FILE"] = ""
@@ -118,6 +129,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return long, -sizes[unit_of(item.nodeid)] if long == len(LONG) else 0
 
     items.sort(key=place)
+
+
+@pytest.fixture(autouse=True)
+def _seeded(request: pytest.FixtureRequest) -> None:
+    """Give each test the same random numbers in every run, whichever tests ran before it."""
+    random.seed(request.node.nodeid)
+    chance.seed(f"mesh {request.node.nodeid}")
 
 
 @pytest.fixture(autouse=True)

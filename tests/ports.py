@@ -19,7 +19,7 @@ def _bases() -> Iterator[int]:
     worker = os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")
     count = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     mine = range(_FIRST + int(worker) * PORTS, _LAST - PORTS, count * PORTS)
-    yield from random.sample(mine, len(mine))
+    yield from random.Random().sample(mine, len(mine))  # unseeded, so that concurrent test runs differ
 
 
 _ours = _bases()
