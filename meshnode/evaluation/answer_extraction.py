@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from meshnode.evaluation.answer_normalization import PLAIN, without_latex
+from meshnode.evaluation.number_words import NUMBER_IN_WORDS, SCALE, SCALES, value_of_words
 
 _REASONING_END = re.compile(r"</(?:think|thinking|reasoning)>", re.IGNORECASE)
 _REASONING_START = re.compile(r"\s*<(?:think|thinking|reasoning)>", re.IGNORECASE)
@@ -73,46 +74,65 @@ _CLOSED_FORMS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], float]], .
     ),
     (re.compile(rf"{_FACTOR}(?:\\pi\b|\u03c0)"), lambda found: float(found[1] or 1) * math.pi),
 )
-_WORDS = (
-    "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen "
-    "eighteen nineteen twenty"
-)
-_NUMBER_WORDS = {word: float(number) for number, word in enumerate(_WORDS.split())}
+_CLOSED_FORM_MARK = re.compile(r"[\\^\u221a\u03c0]")
+_SCALED = re.compile(rf"{_NUMBER.pattern}(?P<markup>[*$]*)(?P<scales>(?:(?: +|-)(?ai:{SCALE}))+)")
+_CLAUSE_END = re.compile(r"[ *\"]*(?:[.,;!\n]|$)")
 
 
 def number_of(value: Any) -> float | None:
-    """Extract a number: the boxed one, the first after "answer is" or `####`, a final bold one, the last, or None."""
+    """Extract a number: the boxed one, the first after "answer is" or `####`, a final bold one, the last, or None.
+
+    A number in words counts only as the stated answer, or in a response without digits.
+    """
     if isinstance(value, bool) or value is None:
         return None
     if isinstance(value, int | float):
         return float(value)
     text = _evaluated(_COMPOUND_FRACTION.sub(" ", _conclusion(value)))
     start = max((mark.end() for mark in _RESULT.finditer(text)), default=None)
+    words = None if start is None else NUMBER_IN_WORDS.match(text[start:].lstrip(' \n*:"'))
+    if words is not None and _CLAUSE_END.match(words.string, words.end()):
+        return value_of_words(words)
     if start is not None and (found := _NUMBER.search(text[start:])):
         while calculation := _CALCULATION.match(found.string, found.end()):  # "the answer is 3 + 4 = 7"
             if (result := _NUMBER.search(found.string, calculation.end())) is None:
                 break
             found = result
         return _float_of(found)
-    if (word := _NUMBER_WORDS.get(text[start:].strip(" \n*.:!").lower())) is not None:
-        return word
+    if words is not None and not _is_pronoun(words):
+        return value_of_words(words)
     last_sentence = re.split(r"\n|[.!?]\**\s", text.strip())[-1]
     if len(bold := _BOLD_NUMBER.findall(last_sentence)) == 1 and "=" not in last_sentence.rpartition("**")[2]:
         text = bold[0]
     numbers = list(_NUMBER.finditer(_ASIDE.sub("", text))) or list(_NUMBER.finditer(text))
-    return _float_of(numbers[-1]) if numbers else None
+    if numbers:
+        return _float_of(numbers[-1])
+    spelled = [one for one in NUMBER_IN_WORDS.finditer(text) if not _is_pronoun(one)]
+    return value_of_words(spelled[-1]) if spelled else None
+
+
+def _is_pronoun(words: re.Match[str]) -> bool:
+    """Whether a match may be the "one" of "no one" or "one of them"."""
+    return words[0].lower() == "one" and words.string.strip(' \n*.:!"') != words[0]
 
 
 def _evaluated(text: str) -> str:
-    """Replace powers, roots and multiples of pi by their values."""
+    """Replace powers, roots, multiples of pi and numbers such as "1.5 million" by their values."""
     text = _VULGAR_FRACTION.sub(lambda found: " " + unicodedata.normalize("NFKC", found[0]), text)
     text = text.replace("\u2044", "/")
-    for pattern, value_of in _CLOSED_FORMS:
+    if any(scale in text.lower() for scale in SCALES):  # the patterns are slow, and few responses need them
+        text = _SCALED.sub(_without_scales, text)
+    for pattern, value_of in _CLOSED_FORMS if _CLOSED_FORM_MARK.search(text) else ():
         try:
             text = pattern.sub(lambda found, value_of=value_of: repr(value_of(found)), text)  # type: ignore[misc]  # binds the loop variable
         except (OverflowError, ValueError):
             return ""
     return re.sub(r"\^\{[^{}]*\}", "", text)  # the exponent of a unit
+
+
+def _without_scales(found: re.Match[str]) -> str:
+    factor = math.prod(SCALES[word] for word in re.findall(r"\w+", found["scales"].lower()))
+    return f"{_float_of(found) * factor:.15g}{found['markup']}"
 
 
 def _float_of(found: re.Match[str]) -> float:

@@ -9,7 +9,8 @@ That was designed for names and phrases, so this version preserves:
     a lone article             "A" is a multiple-choice answer
     lone punctuation           "+" is not "-"
 
-It also drops the punctuation of other scripts, and LaTeX markup.
+It also drops the punctuation of other scripts, and LaTeX markup. `are_equal` is stricter than the word-based metrics:
+"5%" is not "5", "-x" not "x", and "x + y" not "x - y".
 """
 
 from __future__ import annotations
@@ -36,8 +37,14 @@ _SIGN = re.compile(r"(?<![\w)\]%.-])-(?=[$€£¥]?\.?\d)")
 _POINT = re.compile(r"(?<!\w)\.(?=\d)")
 _WITHIN = re.compile(r"(?<=\d)[^\w\s](?=\d)")
 _OPERATOR = re.compile(r"(?<=\w)\++|(?<=\b[a-z])#(?!\w)|(?:(?<=\b[a-z])|(?<=\b[a-z] ))[<>]=?(?= ?-?\d)")
-_PROTECT = {mark: chr(0xE000 + place) for place, mark in enumerate(string.punctuation)}
-_RESTORE = str.maketrans({kept: mark for mark, kept in _PROTECT.items()})
+_PROTECT = {mark: chr(0xE000 + offset) for offset, mark in enumerate(string.punctuation)}
+_RESTORE = str.maketrans({protected: mark for mark, protected in _PROTECT.items()})
+#: A percent sign, the minus before a variable, bracket or root, and the minus of a grade such as "A-".
+_UNARY = re.compile(
+    r"(?<=\d) ?[%\u2030]|(?<![\w)\]-])(?<![\w)\]] )-(?=[a-z](?![a-z])|[(\\\u221a\u221e\u03b1-\u03c9])"
+    r"|(?<=\b[a-z])-(?=[*.]*$)"
+)
+_BINARY = re.compile(r"(?:(?<=(?<![a-z])[a-z])|(?<=[\d)])) ?([-+*/^=<>]) ?(?=[a-z](?![a-z])|[\d(])")
 _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
@@ -49,12 +56,24 @@ def normalize(text: str) -> str:
 
 def normalize_together(*texts: str) -> list[str]:
     """Normalize strings together, skipping any step that would make one of them empty."""
-    plain = [unicodedata.normalize("NFD", without_latex(text.translate(PLAIN))).lower() for text in texts]
+    plain = [_plain(text) for text in texts]
     bare = [_without_punctuation(text) for text in plain]
     if any(not one and text.strip() for one, text in zip(bare, plain, strict=True)):
         return [" ".join(text.split()) for text in plain]
     short = [" ".join(_ARTICLES.sub(" ", one).split()) for one in bare]
     return bare if any(not one and text for one, text in zip(short, bare, strict=True)) else short
+
+
+def _plain(text: str) -> str:
+    return unicodedata.normalize("NFD", without_latex(text.translate(PLAIN))).lower()
+
+
+def _have_same_operators(one: str, other: str) -> bool:
+    """Compare the signs that normalization drops. A binary one may be missing, as in "N/A" and "NA"."""
+    texts = _plain(one), _plain(other)
+    unary = [[mark.strip() for mark in _UNARY.findall(text)] for text in texts]
+    binary = [_BINARY.findall(text) for text in texts]
+    return unary[0] == unary[1] and (binary[0] == binary[1] or not all(binary))
 
 
 def _without_punctuation(text: str) -> str:
@@ -107,7 +126,7 @@ def are_equal(one: Any, other: Any) -> bool:
     """Return whether two answers are equivalent. A number equals its string form."""
     if isinstance(one, str) and isinstance(other, str):
         first, second = normalize_together(one, other)
-        return first == second
+        return first == second and (one == other or _have_same_operators(one, other))
     if isinstance(one, list | tuple | dict) or isinstance(other, list | tuple | dict):
         return bool(one == other)
     first_number, second_number = _plain_number(one), _plain_number(other)

@@ -98,6 +98,7 @@ def test_contains(right: Any, given: Any, inside: bool) -> None:
         ("A", "", 0.0),
         (7, "7", 1.0),
         ("the", "Paris", 0.0),
+        ("5%", "5", 1.0),  # as in SQuAD
     ],
 )
 def test_f1(right: Any, given: Any, value: float) -> None:
@@ -276,6 +277,29 @@ def test_fields_are_read_both_ways() -> None:
         ("The answer is not 20; she has 18.", 18),
         ("The answer is **eighteen**.", 18),
         ("No one knows.", None),
+        ("One.", 1),
+        ("forty-two", 42),
+        ("She has Forty Two eggs.", 42),
+        ("The answer is forty-two, after 3 steps.", 42),
+        ("3 boxes of 14. Answer: forty-two eggs", 42),
+        ("The answer is two times 6 = 12", 12),
+        ("That makes 18 eggs in three boxes.", 18),
+        ("It makes 18. The answer is one that fits.", 18),
+        ("minus seventeen", -17),
+        ("a hundred and five", 105),
+        ("two million, three hundred thousand and sixty-one", 2_300_061),
+        ("fifteen hundred", 1500),
+        ("two thirds", None),
+        ("half a million", None),
+        ("one point five million", None),
+        ("twenty-first", None),
+        ("1.5 million", 1_500_000),
+        ("It lost -$1.1 Billion.", -1_100_000_000),
+        ("So **2.5** million people in 3 towns", 2_500_000),
+        (r"\boxed{3 \text{ hundred thousand}}", 300_000),
+        ("3 millionaires", 3),
+        ("3 dozen", 3),
+        ("#### 20%", 20),
         ("\u7b54\u6848\u662f18\u3002", 18),
         ("\u20135", -5),
         ("9^999", None),
@@ -341,6 +365,20 @@ def test_choices_as_chat_models_write_them(response: str, expected: str | None) 
         ("1012", "10\u201312", False),
         ("x+1", "x-1", False),
         ("x < 3", "x > 3", False),
+        ("5", "5%", False),
+        ("5 %", r"5\%", True),
+        ("x", "-x", False),
+        ("-x", "$\u2212x$", True),
+        ("(x+1)", "-(x+1)", False),
+        (r"\sqrt{2}", r"-\sqrt{2}", False),
+        ("x + y", "x - y", False),
+        ("2x/y", "2x*y", False),
+        ("A", "A-", False),
+        ("Rome", "- Rome", True),
+        ("B", "- B", True),
+        ("ing", "-ing", True),
+        ("N/A", "NA", True),
+        ("X-ray", "xray", True),
         ("C++", "C#", False),
         ("C++", "**c++**.", True),
         ("(x+1)/2", r"\frac{x+1}{2}", True),
@@ -351,7 +389,10 @@ def test_exact_ignores_typography_and_markup(right: str, response: str, same: bo
     assert exact(*pair(right, response)) is same
 
 
-@given(st.lists(st.sampled_from([*"019.,-/^{}e= A\n", r"\frac", r"\boxed", r"\sqrt", r"\pi", "####", "answer is "])))
+MARKUP = (r"\frac", r"\boxed", r"\sqrt", r"\pi", "####", "answer is ", " million", " hundred", "one", "forty")
+
+
+@given(st.lists(st.sampled_from([*"019.,-/^{}e= A\n", *MARKUP])))
 def test_extraction_never_raises(pieces: list[str]) -> None:
     assert isinstance(number_of("".join(pieces)), float | None)
     assert isinstance(choice_of("".join(pieces)), str | None)
