@@ -35,10 +35,10 @@ from meshnode.errors import TooLarge
 from meshnode.mesh import Request, Role
 
 PACKET_BYTES = 1232  # the UDP payload that fits IPv6's minimum MTU of 1280, which VPNs use too
-DATAGRAM_BYTES = PACKET_BYTES - 26  # leaves room for a relay's header
+DATAGRAM_BYTES = PACKET_BYTES - 34  # leaves room for a relay's header
 MAX_RECEIVED_BYTES = 1400  # what earlier releases send
 SEAL_BYTES = 56  # reserved for the envelope: mesh tag, nonce, authentication tag
-HEAD_BYTES = 160  # reserved for message fields; the rest is for claims
+HEAD_BYTES = 152  # reserved for message fields; the rest is for claims
 METADATA_BYTES = 512  # tags and programs of one member, encoded
 RECORD_BYTES = 1100  # a whole record: it must fit one datagram
 

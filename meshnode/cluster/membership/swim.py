@@ -92,7 +92,7 @@ from meshnode.cluster.membership.timers import Timers
 from meshnode.core.backoff import backoff_delay
 from meshnode.mesh import Member
 
-_GOSSIP_ROOM = DATAGRAM_BYTES - SEAL_BYTES - 47  # a Gossip's own fields are short
+_GOSSIP_ROOM = DATAGRAM_BYTES - SEAL_BYTES - 39  # a Gossip's own fields are short
 _PING_BYTES = 90  # size of a ping without updates
 _REAP_TICKS = 600
 #: One change per this many members is normal churn that gossip will deliver. It does not speed up state exchanges, each

@@ -26,6 +26,7 @@ from meshnode.errors import ConfigError
 SocketAddress: TypeAlias = tuple[Any, ...]
 Transport: TypeAlias = Literal["udp", "tcp"]
 
+MAC_BYTES = 8
 _MAGIC = b"mn\x01"
 _NO_MESH = bytes(8)
 _HEADER = len(_MAGIC) + len(_NO_MESH)
@@ -46,6 +47,14 @@ class Envelope(Protocol):
 
     def moved(self, address: str) -> None:
         """Record that a different or restarted node now uses this address."""
+        ...
+
+    def mac(self, data: bytes) -> bytes:
+        """Return MAC_BYTES that prove that a member wrote the data, for a header that is not sealed."""
+        ...
+
+    def verify_mac(self, mac: bytes, data: bytes) -> bool:
+        """Return whether a member computed `mac` for the data."""
         ...
 
 
@@ -73,6 +82,14 @@ class PlainEnvelope:
 
     def moved(self, address: str) -> None:
         """Do nothing: this envelope has no per-address state."""
+
+    def mac(self, data: bytes) -> bytes:  # noqa: ARG002 - protocol signature
+        """Return zeros: there is no key."""
+        return bytes(MAC_BYTES)
+
+    def verify_mac(self, mac: bytes, data: bytes) -> bool:
+        """Accept what `mac` returns."""
+        return mac == self.mac(data)
 
 
 @lru_cache(maxsize=64)  # called for every datagram

@@ -14,9 +14,9 @@ Channels. Each ZeroMQ connection gets its own TCP connection through the relay (
 outbound-only member, the relay asks it over the session to open one. ZeroMQ's ROUTER sockets then route requests both
 ways over that connection, whichever side opened it.
 
-Security. Every request to a relay is sealed with the mesh key (`protocol`). Datagrams and CURVE connections stay
-encrypted and authenticated end to end, so a relay can drop traffic, but it cannot read a channel or forge a sender. It
-connects only to the advertised addresses of members.
+Security. The mesh key seals every request to a relay (`protocol`), and authenticates the header of every forwarded
+datagram (`server`). Datagrams and CURVE connections stay encrypted and authenticated end to end, so a relay can drop
+traffic, but it cannot read a channel or forge its sender. It connects only to the advertised addresses of members.
 
 Limits. The relay buffers 64 KiB per tunnel and direction, and stops reading when the receiver is slow. It drops
 datagrams for a session that is not being read.

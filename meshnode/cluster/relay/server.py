@@ -2,9 +2,11 @@
 
 Between reachable members, a forwarded datagram travels over the ordinary gossip transport, behind a header:
 
-    "mr" | route of the source (20 bytes) | handle of the destination (4 bytes) | datagram
+    "mr" | MAC (8 bytes) | handle of the destination (4 bytes) | route of the source (20 bytes) | datagram
 
-Its receiver delivers it locally or to one of its own sessions, so forwarding cannot loop.
+Its receiver delivers it locally or to one of its own sessions, so forwarding cannot loop. The MAC covers the receiver's
+node id and all that follows. Without it, anyone could write into a session, or attribute a captured datagram to another
+source. A replayed datagram passes this check, and the envelope at its destination drops it.
 """
 
 from __future__ import annotations
@@ -21,19 +23,36 @@ from channels.transport import ChannelName
 from channels.tunnel import splice
 from meshnode.cluster.membership.messages import DATAGRAM_BYTES, JoinRejection, JoinRequest, JoinResponse
 from meshnode.cluster.membership.service import Membership
-from meshnode.cluster.membership.udp_transport import Envelope, GossipTransport, address_of
+from meshnode.cluster.membership.udp_transport import MAC_BYTES, Dropped, Envelope, GossipTransport, address_of
 from meshnode.cluster.relay import protocol
 from meshnode.cluster.relay.protocol import Accept, Attach, Open, Opened, RelayResponse
 from meshnode.cluster.relay.routes import DIRECT, HANDLE_BYTES, ROUTE_BYTES, Route, RouteTable, decode_route, handle_for
 from meshnode.cluster.relay.session import TOKEN_BYTES, Session
 
 FORWARDED = b"mr"
-HEADER_BYTES = len(FORWARDED) + ROUTE_BYTES + HANDLE_BYTES
+_MAC_END = len(FORWARDED) + MAC_BYTES
+HEADER_BYTES = _MAC_END + HANDLE_BYTES + ROUTE_BYTES
 MAX_SESSIONS, MAX_TUNNELS = 1024, 4096
 #: Limit on connections whose request has not been authenticated yet.
 MAX_UNAUTHENTICATED = 256
 #: How long an outbound-only member may take to supply a connection.
 DIAL_BACK_TIMEOUT_S = 5.0
+
+
+def wrap_forwarded(envelope: Envelope, source: Route, target: Route, datagram: bytes) -> bytes:
+    """Add the header with which a datagram is sent to the member `target.member`."""
+    body = target.handle + source.encode() + datagram
+    return FORWARDED + envelope.mac(target.member.encode() + body) + body
+
+
+def unwrap_forwarded(envelope: Envelope, node_id: str, packet: bytes) -> tuple[Route, Route, bytes]:
+    """Return the source, the target and the datagram of a packet that this node received. Raises `Dropped`."""
+    if len(packet) <= HEADER_BYTES:
+        raise Dropped("malformed")
+    body = packet[_MAC_END:]
+    if not envelope.verify_mac(packet[len(FORWARDED) : _MAC_END], node_id.encode() + body):
+        raise Dropped("forged")
+    return decode_route(body[HANDLE_BYTES:]), Route(node_id, body[:HANDLE_BYTES]), packet[HEADER_BYTES:]
 
 
 class _Attached(NamedTuple):
@@ -92,7 +111,7 @@ class Relay:
             address = self._routes.dialable_address(target.member)
             is_sent = address is not None
             if address is not None:
-                self._carrier.send(address, FORWARDED + source.encode() + target.handle + datagram)
+                self._carrier.send(address, wrap_forwarded(self._envelope, source, target, datagram))
         elif target.handle == DIRECT:
             is_sent = True
             self._receive(datagram, self._routes.address_of(source))
@@ -103,11 +122,12 @@ class Relay:
 
     def on_forwarded(self, datagram: bytes) -> None:
         """Handle a datagram that starts with FORWARDED."""
-        if len(datagram) <= HEADER_BYTES:
-            self._carrier.counters["dropped_malformed"] += 1
-            return
-        target = Route(self._node_id, datagram[HEADER_BYTES - HANDLE_BYTES : HEADER_BYTES])
-        self.forward(decode_route(datagram[len(FORWARDED) :]), target, datagram[HEADER_BYTES:])
+        try:
+            source, target, inner = unwrap_forwarded(self._envelope, self._node_id, datagram)
+        except Dropped as reason:
+            self._carrier.counters[f"dropped_{reason}"] += 1
+        else:
+            self.forward(source, target, inner)
 
     # Tunnels.
 

@@ -13,6 +13,7 @@ prevents replay to another node. Probes use kind 2, so that a different node at 
 
 from __future__ import annotations
 
+import hmac
 import os
 import time
 from collections import OrderedDict
@@ -22,7 +23,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from meshnode.cluster.membership.messages import SEAL_BYTES
-from meshnode.cluster.membership.udp_transport import Dropped
+from meshnode.cluster.membership.udp_transport import MAC_BYTES, Dropped
 from meshnode.cluster.security.keyfile import ID_BYTES
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.cluster.security.replay_protection import ReplayWindow, SenderEpochs
@@ -121,6 +122,14 @@ class SealedEnvelope:
     def moved(self, address: str) -> None:
         """Record that a different or restarted node now uses this address."""
         self._peer_epochs.pop(address, None)
+
+    def mac(self, data: bytes) -> bytes:
+        """Return the data's truncated MAC under the primary key."""
+        return self._ring.primary.header_mac(data)[:MAC_BYTES]
+
+    def verify_mac(self, mac: bytes, data: bytes) -> bool:
+        """Return whether `mac` is the data's MAC under any accepted key."""
+        return any(hmac.compare_digest(key.header_mac(data)[:MAC_BYTES], mac) for key in self._ring)
 
     def _record_epoch(self, source: str, epoch: bytes) -> None:
         if source:

@@ -4,12 +4,14 @@ HKDF (RFC 5869, SHA-256) derives an independent key for each purpose:
 
     "datagrams" + epoch   the ChaCha20-Poly1305 key of one sender process, so a counter suffices as the nonce
     "admission"           the key of the tag that proves a record's subject holds the mesh key
+    "headers"             the key of the MAC on the header of a relayed datagram
 """
 
 from __future__ import annotations
 
 import hashlib
 import hmac
+from collections.abc import Iterator
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
@@ -28,6 +30,7 @@ class RingKey:
         self.short = bytes.fromhex(key.key_id)
         self._secret = key.secret
         self._admission = self._derive(b"meshnode admission 1")
+        self._headers = self._derive(b"meshnode headers 1")
 
     def __repr__(self) -> str:
         """Show the key id but not the secret."""
@@ -40,6 +43,10 @@ class RingKey:
     def tag(self, data: bytes) -> bytes:
         """Compute a tag that proves the data came from a holder of this key."""
         return self.short + hmac.digest(self._admission, data, hashlib.sha256)[:TAG_BYTES]
+
+    def header_mac(self, data: bytes) -> bytes:
+        """Compute the untruncated MAC of a relayed datagram's header."""
+        return hmac.digest(self._headers, data, hashlib.sha256)
 
     def _derive(self, purpose: bytes) -> bytes:
         return HKDF(hashes.SHA256(), 32, None, purpose).derive(self._secret)
@@ -60,6 +67,9 @@ class KeyRing:
         self._keys = {key.short: known.get(key.short, key) for key in ring}
         self.primary = self._keys[ring[0].short]
         self.generation += 1
+
+    def __iter__(self) -> Iterator[RingKey]:
+        return iter(self._keys.values())
 
     def get(self, short: bytes) -> RingKey | None:
         """Return the accepted key with this id, if any."""

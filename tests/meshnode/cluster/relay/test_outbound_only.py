@@ -191,7 +191,7 @@ async def test_malformed_input_closes_only_its_own_connection(nodes: Nodes) -> N
         assert await reader.read() == b""
         writer.close()
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
-        for size in (0, 23, 24, 25, 600, 1400):
+        for size in (0, 31, 32, 33, 600, 1400):
             sender.sendto(b"mr" + os.urandom(size), (host, int(port)))
     await request(server, box, "real_time")
 

@@ -1,10 +1,11 @@
-"""Routes, and the sizes that let relayed gossip fit an MTU of 1280."""
+"""Routes, the header of forwarded datagrams, and the sizes that let relayed gossip fit an MTU of 1280."""
 
 from __future__ import annotations
 
 import random
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,12 +26,21 @@ from meshnode.cluster.membership.messages import (
 )
 from meshnode.cluster.membership.settings import LAN
 from meshnode.cluster.membership.swim import Swim
+from meshnode.cluster.membership.udp_transport import Dropped, PlainEnvelope
 from meshnode.cluster.relay.routes import Route, RouteTable, decode_route, parse_route
-from meshnode.cluster.relay.server import HEADER_BYTES
+from meshnode.cluster.relay.server import FORWARDED, HEADER_BYTES, unwrap_forwarded, wrap_forwarded
+from meshnode.cluster.security.datagram_encryption import SealedEnvelope
+from meshnode.cluster.security.keyfile import KeyFile, MeshKey, make_key
+from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.addresses import split_address
 from meshnode.mesh import Member
 
 A, B = "a" * 32, "b" * 32
+SOURCE, TARGET = Route(A, b"from"), Route(B, b"dest")
+
+
+def keyed(*keys: MeshKey) -> SealedEnvelope:
+    return SealedEnvelope(KeyRing(KeyFile(keys)), A)
 
 
 def largest_record() -> Record:
@@ -40,6 +50,25 @@ def largest_record() -> Record:
 
 def test_a_forwarded_datagram_fits_the_minimum_ipv6_mtu() -> None:
     assert 40 + 8 + HEADER_BYTES + DATAGRAM_BYTES == 40 + 8 + PACKET_BYTES == 1280
+
+
+def test_a_forwarded_datagram_is_accepted_without_a_key_and_during_a_key_rotation() -> None:
+    old, new = make_key(), make_key()
+    for sender, receiver in ((PlainEnvelope(), PlainEnvelope()), (keyed(new, old), keyed(old, new))):
+        packet = wrap_forwarded(sender, SOURCE, TARGET, b"gossip")
+        assert len(packet) == HEADER_BYTES + len(b"gossip")
+        assert unwrap_forwarded(receiver, B, packet) == (SOURCE, TARGET, b"gossip")
+
+
+def test_a_forwarded_datagram_is_dropped_if_altered_misdirected_or_sent_without_the_key() -> None:
+    envelope = keyed(make_key())
+    packet = wrap_forwarded(envelope, SOURCE, TARGET, b"gossip")
+    altered = [packet[:at] + bytes([packet[at] ^ 1]) + packet[at + 1 :] for at in range(len(FORWARDED), len(packet))]
+    misdirected = wrap_forwarded(envelope, SOURCE, Route(A, TARGET.handle), b"gossip")
+    foreign = [wrap_forwarded(other, SOURCE, TARGET, b"gossip") for other in (PlainEnvelope(), keyed(make_key()))]
+    for invalid in (*altered, misdirected, *foreign):
+        with pytest.raises(Dropped, match="forged"):
+            unwrap_forwarded(envelope, B, invalid)
 
 
 def test_the_largest_record_is_sent_apart_from_a_message_that_it_would_overflow() -> None:
