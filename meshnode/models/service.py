@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
@@ -26,7 +26,7 @@ from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
-from meshnode.mesh import Caller, Mesh
+from meshnode.mesh import Caller, Member, Mesh
 from meshnode.models import discovery, python_api
 from meshnode.models.advertisements import GetOffers, NodeOffers, Offer, no_such_model, pack_offers, unpack_offers
 from meshnode.models.dispatch import ModelDispatcher
@@ -65,6 +65,8 @@ log = structlog.get_logger("meshnode.models")
 ADVERTISE_INTERVAL_S = 0.5  # minimum interval between advertisements, in a small mesh
 REFRESH_S = 15.0
 FETCH_OFFERS_TIMEOUT_S = 5.0  # timeout for fetching all offers from a member
+NEW_NODE_TIMEOUT_S = 2.0  # how long a request for an unknown model waits for the offers of new nodes
+MAX_NEW_NODES = 8
 DISCOVER_S = 15.0
 MAX_LEFT = 1000
 MESH_MODEL_PREFIX = "mesh/"  # prefix of mesh model names in DSPy programs
@@ -101,6 +103,7 @@ class Models:
         self._peers = RemoteEndpoints(mesh, lambda: self._names)
         self._names: dict[str, str] = {}  # live members' names by node id
         self._left: set[str] = set()  # ids of departed members; bounded by MAX_LEFT
+        self._new_nodes: deque[str] = deque(maxlen=MAX_NEW_NODES)  # ids of nodes whose offers may not have arrived
         self._leaving = False
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
@@ -148,6 +151,8 @@ class Models:
             with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
                 async with asyncio.timeout(FETCH_OFFERS_TIMEOUT_S):
                     await self._offers_fetched.wait()
+            if not self._is_known(call.model):
+                await asyncio.gather(*map(self._fetch_new_offers, list(self._new_nodes)))
             if not self._is_known(call.model):
                 raise self._unknown(call.model)
         if call.origin.run in uncached_runs:
@@ -352,6 +357,8 @@ class Models:
         """Fetch all offers from one member, then track membership changes until cancelled."""
         changes = self._mesh.watch()
         self._names = {member.node_id: member.name for member in self._mesh.members()}
+        for member in self._mesh.members():
+            self._add_new_node(member)
         try:
             await self._fetch_offers()
         finally:
@@ -371,6 +378,12 @@ class Models:
             self._left.discard(member.node_id)
             if change.before != member.state and member.state == "alive":
                 self._changed.set()  # a new or returning member needs our offers
+                self._add_new_node(member)
+
+    def _add_new_node(self, member: Member) -> None:
+        is_peer = member.role == "node" and member.state == "alive" and member.node_id != self._node_id
+        if is_peer and member.node_id not in self._new_nodes:
+            self._new_nodes.append(member.node_id)
 
     async def run_advertiser(self) -> None:
         """Advertise this node's models on change and periodically, until cancelled."""
@@ -428,6 +441,16 @@ class Models:
                 if one.node_id != self._node_id:
                     self._peers.merge(one.node_id, one.offers)
             return
+
+    async def _fetch_new_offers(self, node_id: str) -> None:
+        """Ask a new or returning node for its offers, once. It is ready before gossip has delivered them."""
+        if node_id not in self._left:
+            with contextlib.suppress(MeshError):
+                for one in await self._mesh.request(node_id, GetOffers(), timeout_s=NEW_NODE_TIMEOUT_S):
+                    if one.node_id == node_id and node_id not in self._left:
+                        self._wake(self._peers.merge(node_id, one.offers))
+        if node_id in self._new_nodes:  # not earlier, so that concurrent requests wait too
+            self._new_nodes.remove(node_id)
 
     def _handle_offers(self, _: GetOffers, __: Caller) -> list[NodeOffers]:
         mine = [endpoint.offer() for endpoint in self._endpoints.values()]

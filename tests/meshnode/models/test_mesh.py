@@ -15,7 +15,7 @@ import pytest
 import meshnode
 from meshnode.core.config.node import Config
 from meshnode.errors import ConfigError, InvalidInput, MeshTimeout, RemoteError, UnknownMethod
-from meshnode.models import discovery
+from meshnode.models import discovery, service
 from meshnode.models.request_types import Call
 from meshnode.node import Node
 from meshnode.programs.app import load_app
@@ -74,6 +74,23 @@ async def test_new_node_can_call_a_remote_model_immediately() -> None:
         config = Config(port=0, http=False, seeds=[offering.ready["gossip"]], role="client", gossip_profile="local")
         async with Node(config) as node:
             assert str(await node.models.chat("small", "hi")) == "hello"
+
+
+async def test_a_new_nodes_model_can_be_called_before_its_advertisement_arrives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(service.Models, "_advertise", lambda _: None)
+    monkeypatch.setattr(service, "NEW_NODE_TIMEOUT_S", 60.0)
+    async with Stub(completion("hello")) as stub, mesh({}) as (server,):
+        await server.models._offers_fetched.wait()
+        models, seeds = {"small": {"base": stub.base}}, [server.ready["gossip"]]
+        config = Config(port=0, http=False, seeds=seeds, models=models, outbound_only=True, gossip_profile="local")
+        async with Node(config):
+            assert server.models.offers() == []
+            answers = await asyncio.gather(*(server.models.chat("small", "hi") for _ in range(2)))
+            assert list(map(str, answers)) == ["hello"] * 2
+            with pytest.raises(UnknownMethod, match="did you mean 'small'"):
+                await server.models.chat("smal", "hi")
 
 
 async def test_plain_python() -> None:
