@@ -6,6 +6,7 @@ encoded record in hexadecimal. It contains no secrets. A corrupt file is ignored
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import msgspec
@@ -15,10 +16,13 @@ from meshnode.cluster.membership.swim import Swim
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.mesh import MemberChange
 
 log = structlog.get_logger("meshnode.membership")
 
 _MAX_PEERS = 256  # any one reachable peer is enough to rejoin
+_INTERVAL_S = 10.0
+_SMALL_MESH = 8
 
 
 class StoredPeer(msgspec.Struct, frozen=True):
@@ -34,32 +38,55 @@ class _File(msgspec.Struct, frozen=True):
     peers: list[StoredPeer]
 
 
-def peers_of(swim: Swim) -> list[StoredPeer]:
-    """Return the members to store: all others that have not left, live ones first because the list is truncated."""
-    return [
-        StoredPeer(member.name, member.address, swim.alive(member.node_id).hex())
-        for member in sorted(swim.members(), key=lambda member: member.state)
-        if member.node_id != swim.me.node_id and member.state != "left"
-    ]
+class PeersFile:
+    """The file at `path`, which follows the members of `swim`."""
 
+    def __init__(self, path: Path, swim: Swim) -> None:
+        self._path = path
+        self._swim = swim
+        self._saved: list[StoredPeer] = []
+        self._due = -math.inf
+        self._failed_writes = failed_writes.current()
 
-def load_peers(path: Path, mesh_id: str) -> list[StoredPeer]:
-    """Load the stored peers. Return none if the file is missing, corrupt or from another mesh."""
-    try:
-        stored = msgspec.json.decode(path.read_bytes(), type=_File)
-    except FileNotFoundError:
-        return []
-    except (OSError, *UNDECODABLE) as error:
-        log.warning("cannot read the peers file; ignoring it", path=str(path), error=str(error))
-        return []
-    return stored.peers if stored.mesh_id == mesh_id else []
+    def load(self, mesh_id: str) -> list[StoredPeer]:
+        """Load the stored peers. Return none if the file is missing, corrupt or from another mesh."""
+        try:
+            stored = msgspec.json.decode(self._path.read_bytes(), type=_File)
+        except FileNotFoundError:
+            return []
+        except (OSError, *UNDECODABLE) as error:
+            log.warning("cannot read the peers file; ignoring it", path=str(self._path), error=str(error))
+            return []
+        return stored.peers if stored.mesh_id == mesh_id else []
 
+    def save(self, mesh_id: str) -> None:
+        """Store all other members that have not left, if they changed. Live ones come first: the list is truncated."""
+        swim = self._swim
+        peers = [
+            StoredPeer(member.name, member.address, swim.alive(member.node_id).hex())
+            for member in sorted(swim.members(), key=lambda member: member.state)
+            if member.node_id != swim.me.node_id and member.state != "left"
+        ]
+        if peers != self._saved:
+            self._saved = peers
+            self._write(_File(mesh_id, peers[:_MAX_PEERS]))
 
-def save_peers(path: Path, mesh_id: str, peers: list[StoredPeer]) -> None:
-    """Replace the stored peers."""
-    try:
-        write_atomic(path, msgspec.json.encode(_File(mesh_id, peers[:_MAX_PEERS])), durable=False)
-    except OSError as error:
-        failed_writes.current().report(path, "known peers", error, lambda: save_peers(path, mesh_id, peers))
-    else:
-        failed_writes.current().clear(path)
+    def save_if_due(self, mesh_id: str, now: float) -> None:
+        """Save at most once per interval."""
+        if now >= self._due:
+            self._due = now + _INTERVAL_S
+            self.save(mesh_id)
+
+    def save_if_new(self, mesh_id: str, change: MemberChange) -> None:
+        """Save when a node joins a small mesh, because after a crash it may be the only way back."""
+        is_new = change.member.role == "node" and change.before in (None, "dead", "left")
+        if is_new and self._swim.statistics()["live"] <= _SMALL_MESH:
+            self.save(mesh_id)
+
+    def _write(self, content: _File) -> None:
+        try:
+            write_atomic(self._path, msgspec.json.encode(content), durable=False)
+        except OSError as error:
+            self._failed_writes.report(self._path, "known peers", error, lambda: self._write(content))
+        else:
+            self._failed_writes.clear(self._path)

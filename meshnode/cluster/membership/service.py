@@ -7,7 +7,6 @@ members are made by the core. The node injects a bound socket, its record, a req
 from __future__ import annotations
 
 import asyncio
-import math
 import random
 import socket
 import uuid
@@ -55,7 +54,7 @@ from meshnode.cluster.membership.messages import (
     encode_datagrams,
 )
 from meshnode.cluster.membership.network import Network
-from meshnode.cluster.membership.peers_file import StoredPeer, load_peers, peers_of, save_peers
+from meshnode.cluster.membership.peers_file import PeersFile, StoredPeer
 from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
 from meshnode.cluster.membership.settings import LAN, Settings
@@ -74,7 +73,6 @@ log = structlog.get_logger("meshnode.membership")
 
 _EXCHANGE_S = 10.0
 _PEERS_S = 5.0  # how long a returning node tries its seeds and stored peers before continuing alone
-_SAVE_PEERS_S = 10.0
 _IN_FLIGHT_MAX = 64  # concurrent requests on the coordination channel
 
 
@@ -129,9 +127,7 @@ class Membership:
         else:
             self._transport = self._network = bound
             bound.receive = self._on_datagram
-        self._peers_file = peers_file
-        self._peers_due = -math.inf
-        self._stored_peers: list[StoredPeer] = []
+        self._peers_file = PeersFile(peers_file, self._swim) if peers_file is not None else None
         self.events = Events(self._current_core, self._run)
         self._joining: SeedJoiner | None = None
         self._rejecting: set[str] = set()  # addresses that rejected the last join for good
@@ -165,7 +161,7 @@ class Membership:
         """
         if self.me.slots:
             self._update_release_info(slots=self.me.slots)
-        stored = load_peers(self._peers_file, self.mesh_id) if self._peers_file and self.mesh_id else []
+        stored = self._peers_file.load(self.mesh_id) if self._peers_file and self.mesh_id else []
         known = [peer.address for peer in stored if peer.address != self.me.address and not is_virtual(peer.address)]
         tried = list(dict.fromkeys([*seeds, *known]))
         is_returning = self.mesh_id is not None and (self.me.role == "node" or not seeds)
@@ -223,8 +219,8 @@ class Membership:
         self._closed = True
         await self._driver.stop()
         await self.events.close()
-        if self._peers_file is not None and self._joined:
-            self._save_peers(self._peers_file)
+        if self._peers_file and self._joined and self.mesh_id:
+            self._peers_file.save(self.mesh_id)
         for task in list(self._in_flight):
             task.cancel()
         if self._in_flight:
@@ -337,11 +333,8 @@ class Membership:
         swim, ticks = self._swim, self._ticks
         effects = swim.tick(ticks.passed(self._now(), swim.rest())) if ticks is not None else []
         self._check_leave_complete()
-        if self._peers_file is not None and self._joined:
-            now = self._now()
-            if now >= self._peers_due:
-                self._peers_due = now + _SAVE_PEERS_S
-                self._save_peers(self._peers_file)
+        if self._peers_file and self._joined and self.mesh_id:
+            self._peers_file.save_if_due(self.mesh_id, self._now())
         return effects
 
     def _check_leave_complete(self) -> None:
@@ -352,12 +345,6 @@ class Membership:
         for peer in stored:
             with suppress(ValueError):  # the file was edited, or written by another version
                 self._run(self._current_core().expect(bytes.fromhex(peer.alive)))
-
-    def _save_peers(self, path: Path) -> None:
-        stored = peers_of(self._swim)
-        if self.mesh_id is not None and stored != self._stored_peers:
-            self._stored_peers = stored
-            save_peers(path, self.mesh_id, stored)
 
     # Effects.
 
@@ -413,6 +400,9 @@ class Membership:
                 if member.address != self._source and self._channel_peers.is_new(member, record):
                     self._envelope.moved(member.address)
                 self._channel_peers.register(member, record)
+                # During a join the member list is incomplete, and must not replace the stored one.
+                if self._peers_file and self._joined and self.mesh_id and self._joining is None:
+                    self._peers_file.save_if_new(self.mesh_id, change)
             else:
                 self._channel_peers.unregister(member.node_id)
         self._changed(change)

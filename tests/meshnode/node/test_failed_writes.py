@@ -77,7 +77,7 @@ async def test_runs_survive_a_full_disk(disk, nodes, monkeypatch, scheme):
 
 
 async def test_spend_decisions_and_peers_survive_a_full_disk(disk, nodes, monkeypatch):
-    monkeypatch.setattr("meshnode.cluster.membership.service._SAVE_PEERS_S", 0.05)
+    monkeypatch.setattr("meshnode.cluster.membership.peers_file._INTERVAL_S", 0.05)
     node = await nodes.start("one", data_dir=disk)
     filler = fill(disk)
     assert "is full" in node.health()["storage"]["problem"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
@@ -129,6 +130,13 @@ async def test_a_node_whose_seeds_are_gone_rejoins_from_its_peers_file(tmp_path:
         await mesh.kill(seed)
         after = await mesh.start("me", seed.address, node_id="e" * 32, mesh_id=mesh_id, peers_file=kept)
         await until(lambda: after.state_of("other") == "alive" and other.state_of("me") == "alive")
+
+
+async def test_a_founder_stores_its_first_peer_before_the_join_completes(tmp_path: Path) -> None:
+    path = tmp_path / "peers.json"
+    async with Mesh() as mesh:
+        joiner = await mesh.start("joiner", await mesh.start("founder", peers_file=path))
+        assert [peer["address"] for peer in json.loads(path.read_text())["peers"]] == [joiner.address]
 
 
 async def test_a_node_that_restarts_before_its_peers_finds_them_when_they_come_back(tmp_path: Path) -> None:
