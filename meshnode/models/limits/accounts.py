@@ -129,6 +129,22 @@ def format_limit(rules: Rules, kind: Kind) -> str:
             return dollars(rules.money / NANO) + ("" if rules.per == "ever" else f" a {rules.per}")
 
 
+def format_limits(rules: Rules) -> str:
+    """Format all of an account's limits for display: "20 a minute, 5.00 USD a day"."""
+    return ", ".join(format_limit(rules, kind) for kind in get_args(Kind) if getattr(rules, kind)) or "none"
+
+
+def limit_fields(rules: Rules) -> dict[str, Any]:
+    """Return an account's limits as fields for the HTTP API and the audit log. None means unlimited."""
+    return {
+        "requests_per_minute": rules.requests or None,
+        "tokens_per_minute": rules.tokens or None,
+        "parallel": rules.parallel or None,
+        "budget_usd": rules.money / NANO if rules.money else None,
+        "budget_per": rules.per if rules.money else None,
+    }
+
+
 def name_of(account: str) -> str:
     """Return an account's display name, which omits the "model" prefix."""
     return split_server(account)[0].removeprefix("model ")

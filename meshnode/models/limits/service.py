@@ -22,7 +22,7 @@ from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
-from meshnode.models.limits.accounts import format_limit, name_of, split_server
+from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
 from meshnode.models.limits.caller_lines import CallerLines
 from meshnode.models.limits.leases import Charge
@@ -77,6 +77,7 @@ class LimitService:
         self._next_poll_s = -math.inf
         self._shares: Shares | None = None
         self._configured: dict[str, Rules] = {}  # not yet committed
+        self._audited: dict[str, Rules] = {}  # concurrent requests may all commit a limit, but only one logs it
         self._declaring: asyncio.Task[None] | None = None
         self._learning: asyncio.Task[None] | None = None
         self._futures: dict[Charge, asyncio.Future[None]] = {}
@@ -108,6 +109,7 @@ class LimitService:
         """
         if rules != NONE or is_known:
             self._configured[account] = rules
+            self._audited.pop(account, None)
 
     def lacks(self, account: str, rules: Rules) -> bool:
         """Return whether these configured limits are missing from the ledger."""
@@ -137,7 +139,7 @@ class LimitService:
     async def _learn(self, account: str, rules: Rules) -> None:
         try:
             await self.set(account, rules, "server")
-            log.info("limit learned", account=account, rules=str(rules))
+            log.info("limit learned", account=account, limits=format_limits(rules))
         except MeshError as error:
             log.debug("could not replicate learned limit", error=str(error))
         finally:
@@ -166,8 +168,9 @@ class LimitService:
         """
         if self._shares is None:
             await self._open(accounts, is_paid)
-        for account in [account for account in accounts if account in self._configured]:
-            await self._agree(account)
+        for account in accounts:
+            while account in self._configured:
+                await self._commit_configured(account)
         ledger = self.ledger
         found = [(account, rules) for account in accounts if (rules := ledger.rules(account)) is not None]
         if not self._calendar.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
@@ -228,10 +231,10 @@ class LimitService:
         """Return the number of waiting requests, by human-readable reason."""
         found: dict[str, int] = {}
         if self._shares is not None:
-            reported = ""
+            reason = ""
             for charge in self._shares.waiting:
-                reported = self._wait_reason(*charge.lacks) if charge.lacks is not None else reported
-                found[reported] = found.get(reported, 0) + 1 + charge.behind
+                reason = self._wait_reason(*charge.lacks) if charge.lacks is not None else reason
+                found[reason] = found.get(reason, 0) + 1 + charge.behind
         return found
 
     async def release_leases(self) -> None:
@@ -325,11 +328,11 @@ class LimitService:
     async def _poll_clocks(self) -> None:
         me = self._mesh.me.node_id
         others = [member.node_id for member in self._mesh.members() if member.state == "alive" and member.node_id != me]
-        requested = chance.sample(others, min(CLOCK_POLL_PEERS, len(others)))
-        answers = await asyncio.gather(*map(self._time_of, requested))
-        reported = [one for one in answers if one is not None and 0 < one < _YEAR_5138]
-        if 2 * len(reported) >= len(requested) or not self._calendar.are_known:
-            self._calendar.set(clock(), [time.time(), *reported])
+        polled = chance.sample(others, min(CLOCK_POLL_PEERS, len(others)))
+        responses = await asyncio.gather(*map(self._time_of, polled))
+        clocks = [one for one in responses if one is not None and 0 < one < _YEAR_5138]
+        if 2 * len(clocks) >= len(polled) or not self._calendar.are_known:
+            self._calendar.set(clock(), [time.time(), *clocks])
 
     async def _time_of(self, node: str) -> float | None:
         try:
@@ -340,14 +343,13 @@ class LimitService:
     def _on_clocks_polled(self, _: object) -> None:
         self._clock_task, self._next_poll_s = None, clock() + CLOCK_POLL_INTERVAL_S
 
-    async def _agree(self, account: str) -> None:
+    async def _commit_configured(self, account: str) -> None:
         rules = self._configured[account]
         known = self.ledger.get(account)
         if (NONE if known is None else known.configured) != rules:
             try:
                 await self.set(account, rules, "configuration")
-                with acting_as(Actor("configuration")):
-                    audit("limit.remove" if rules == NONE else "limit.set", target=account, rules=str(rules))
+                self._log_commit(account, rules)
                 # Wait for the local replica to apply the limit, or requests could bypass it.
                 await self._mesh.state.barrier("linearizable", PROPOSE_S)
             except MeshError as error:
@@ -357,8 +359,15 @@ class LimitService:
                 if self._mesh.state.freshness.level != "current":
                     raise self._no_leader() from None
                 raise Overloaded(why, retry_after_s=error.retry_after_s or 5.0) from None
-            log.info("limit committed", account=account, rules=str(rules))
-        self._configured.pop(account, None)
+        if self._configured.get(account) == rules:  # otherwise a reload has changed it meanwhile
+            del self._configured[account]
+
+    def _log_commit(self, account: str, rules: Rules) -> None:
+        if self._audited.get(account) != rules:
+            self._audited[account] = rules
+            log.info("limit committed", account=account, limits=format_limits(rules))
+            with acting_as(Actor("configuration")):
+                audit("limit.remove" if rules == NONE else "limit.set", target=account, **limit_fields(rules))
 
     def _schedule_renewal(self) -> None:
         """Schedule the next lease renewal, unless one is in flight."""
@@ -449,14 +458,14 @@ class LimitService:
         rules = self.ledger.rules(account) or Rules()
         scope, _, name = account.partition(" ")
         budget, remedy = format_limit(rules, "money"), "raise it"
-        reported = f"the budget of {name_of(account)} is used up ({budget})"
+        message = f"the budget of {name_of(account)} is used up ({budget})"
         if self._shares is not None and (left := self._shares.left(account)):
-            reported = (
+            message = (
                 f"the budget of {name_of(account)} is used up for this call ({budget}): it might cost "
                 f"{dollars(charge.money / NANO)}, more than the {dollars(left / NANO)} that is left"
             )
             remedy = "set max_tokens on the call, or raise the budget"
         if scope == "run":
-            return BudgetUsedUp(reported)
+            return BudgetUsedUp(message)
         flag = "" if scope == "model" else f"--{scope} "
-        return BudgetUsedUp(f"{reported}; to continue, {remedy}: meshnode models limit {flag}{name} --budget AMOUNT")
+        return BudgetUsedUp(f"{message}; to continue, {remedy}: meshnode models limit {flag}{name} --budget AMOUNT")

@@ -19,13 +19,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from consensus.machines.ledger import NANO, NONE, Account, Limit, Rules
+from consensus.machines.ledger import NANO, NONE, Account, Limit
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.mesh import Request as Question
+from meshnode.mesh import Request as MeshRequest
 from meshnode.models.advertisements import Offer
-from meshnode.models.limits.accounts import fields_of, read_rules, split_server
+from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
@@ -91,7 +91,7 @@ class LimitRoutes:
         account = f"{scopes[0]} {given[scopes[0]]}"
         state = self._node.mesh.state
         if given.get("end"):
-            remaining = _rules(await end(self._node.mesh, account))
+            remaining = limit_fields(await end(self._node.mesh, account))
             audit("limit.remove", target=account, **remaining)
             return json_response(remaining)
         rules = read_rules(given)
@@ -102,8 +102,8 @@ class LimitRoutes:
         await state.synced()
         known = state.machine.ledger.get(account)
         limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
-        audit("limit.set", target=account, **_rules(limited.rules))
-        return json_response(_rules(limited.rules))
+        audit("limit.set", target=account, **limit_fields(limited.rules))
+        return json_response(limit_fields(limited.rules))
 
     async def spent(self, request: Request) -> Response:
         """Return the total spend of all nodes, including departed ones. `?by=run&only=RUN` selects one run."""
@@ -133,7 +133,7 @@ class LimitRoutes:
             ]
         )
 
-    async def _query_all(self, message: Question[R]) -> list[R]:
+    async def _query_all(self, message: MeshRequest[R]) -> list[R]:
         """Send a request to all live nodes and return the successful responses."""
         living = [member.node_id for member in self._node.members() if member.state == "alive"]
         requests = (self._node.mesh.request(node, message, timeout_s=REQUEST_TIMEOUT_S) for node in living)
@@ -161,18 +161,8 @@ def _described(account: str, state: Account, number: int) -> dict[str, Any]:
     return {
         "for": scope,
         "name": name,
-        **_rules(rules),
+        **limit_fields(rules),
         **spent,
         **learned,
         **({"endpoint": endpoint} if endpoint else {}),
-    }
-
-
-def _rules(rules: Rules) -> dict[str, Any]:
-    return {
-        "requests_per_minute": rules.requests or None,
-        "tokens_per_minute": rules.tokens or None,
-        "parallel": rules.parallel or None,
-        "budget_usd": rules.money / NANO if rules.money else None,
-        "budget_per": rules.per if rules.money else None,
     }
