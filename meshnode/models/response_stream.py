@@ -64,6 +64,11 @@ class PushSource:
         self.sink: Callable[[bytes], bool] | None = None
         self.usage: Usage | None = None
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the stream has neither ended nor been closed by its reader."""
+        return self._producer is not None
+
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self
 

@@ -23,7 +23,7 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import MeshTimeout
 from meshnode.models.middleware.fair_queue import flow_of
-from meshnode.models.middleware.stream_fanout import Fanout
+from meshnode.models.middleware.stream_fanout import Fanout, SharedCost
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.response_status import is_complete_body, stream_status
 
@@ -123,11 +123,12 @@ async def _look_up(cache: Cache, key: bytes, max_age_s: float) -> Answer | None:
 class _Flight:
     """An in-flight request and its waiter count. The last waiter to leave cancels it."""
 
-    __slots__ = ("task", "waiting")
+    __slots__ = ("cost", "task", "waiting")
 
     def __init__(self, task: asyncio.Task[Answer | Fanout]) -> None:
         self.task = task
         self.waiting = 0
+        self.cost = SharedCost()
 
 
 def with_sharing(
@@ -205,9 +206,14 @@ def with_sharing(
         finally:
             flight.waiting -= 1
         if isinstance(shared, Fanout):
-            return shared.reader()
+            if not shared.is_abandoned:
+                return shared.reader()
+            if flights.get(key) is flight:
+                del flights[key]
+            return await answer_shared(call)
         # Give each waiter a copy, because it may change the headers.
-        own = Answer(shared.status, shared.body, headers=shared.headers, usage=shared.usage, endpoint=shared.endpoint)
+        usage = flight.cost.share(shared.usage)
+        own = Answer(shared.status, shared.body, headers=shared.headers, usage=usage, endpoint=shared.endpoint)
         if not call.stream or own.headers.get(FROM_CACHE) != "hit":
             return own
         return Answer(own.status, chunks=own.chunks, headers=own.headers, endpoint=own.endpoint)

@@ -6,8 +6,24 @@ import asyncio
 import weakref
 from collections.abc import Callable
 
+import msgspec
+
 from meshnode.models.request_types import Answer, Usage
 from meshnode.models.response_stream import PushSource
+
+
+class SharedCost:
+    """Reports the cost of a shared response to one caller only, so that the callers' totals add up to the bill."""
+
+    __slots__ = ("_is_reported",)
+
+    def __init__(self) -> None:
+        self._is_reported = False
+
+    def share(self, usage: Usage | None) -> Usage | None:
+        """Return the next caller's usage."""
+        was_reported, self._is_reported = self._is_reported, True
+        return msgspec.structs.replace(usage, money=0) if was_reported and usage is not None and usage.money else usage
 
 
 class Fanout:
@@ -24,6 +40,8 @@ class Fanout:
         self._ended = False
         self._readers: list[weakref.ref[PushSource]] = []  # weak, so that a dropped reader leaves
         self._open_readers = 0
+        self._cost = SharedCost()
+        self.is_abandoned = False  # its last reader left before the end, so it is incomplete
         self._reading = asyncio.get_running_loop().create_task(self._read())
 
     def reader(self) -> Answer:
@@ -35,7 +53,7 @@ class Fanout:
         if self._chunks:
             source.feed(b"".join(self._chunks))
         if self._ended:
-            source.end(self._error)
+            self._end(source)
         return Answer(answer.status, chunks=source, headers=answer.headers, endpoint=answer.endpoint)
 
     def resume(self) -> None:
@@ -45,6 +63,7 @@ class Fanout:
         """Unregister a reader."""
         self._open_readers -= 1
         if not self._open_readers:
+            self.is_abandoned = True
             self._reading.cancel()
 
     async def _read(self) -> None:
@@ -58,10 +77,13 @@ class Fanout:
             self._ended = True
             self._on_done(body, chunks.usage)
             for reader in self._readers:
-                if (source := reader()) is not None:
-                    source.usage = chunks.usage
-                    source.end(self._error)
+                if (source := reader()) is not None and source.is_open:
+                    self._end(source)
             await chunks.aclose()
+
+    def _end(self, source: PushSource) -> None:
+        source.usage = self._cost.share(self._answer.usage)
+        source.end(self._error)
 
     def _publish(self, chunk: bytes) -> bool:
         self._chunks.append(chunk)
