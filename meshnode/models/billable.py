@@ -10,16 +10,17 @@ from asyncio import CancelledError
 from contextvars import ContextVar
 
 from meshnode.errors import Closed, InvalidInput, Unreachable
-from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call
+from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call, Usage
 
 
 class _DeliveryState:
-    """Per-request state. `a_model` is None until the HTTP layer handles the request."""
+    """Per-request state. `a_model` is None until the HTTP layer handles the request. usage: see `mark_usage`."""
 
-    __slots__ = ("a_model",)
+    __slots__ = ("a_model", "usage")
 
     def __init__(self) -> None:
         self.a_model: bool | None = None
+        self.usage: Usage | None = None
 
 
 _reached: ContextVar[_DeliveryState | None] = ContextVar("reached", default=None)
@@ -29,6 +30,17 @@ def mark_reached(a_model: bool) -> None:
     """Record whether the current request reached a model."""
     if (reached := _reached.get()) is not None:
         reached.a_model = a_model
+
+
+def mark_usage(usage: Usage | None) -> None:
+    """Record the usage of the current request's response, which is billed even if its translation then fails."""
+    if (reached := _reached.get()) is not None:
+        reached.usage = usage
+
+
+def marked_usage() -> Usage | None:
+    """Return the usage recorded for the current request, if any."""
+    return None if (reached := _reached.get()) is None else reached.usage
 
 
 class _Unbilled(Unreachable):
@@ -43,27 +55,27 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
     """Wrap accounting middleware so that it only charges for billable requests. Errors propagate unchanged."""
 
     def around(backend: Backend) -> Backend:
-        async def ask(call: Call) -> Answer:
-            reached = _DeliveryState()
-            token = _reached.set(reached)
+        async def send(call: Call) -> Answer:
             try:
                 return await backend(call)
             except (Unreachable, Closed):
                 raise
             except (Exception, CancelledError) as error:
-                if reached.a_model or (reached.a_model is None and not isinstance(error, InvalidInput)):
+                a_model = None if (reached := _reached.get()) is None else reached.a_model
+                if a_model or (a_model is None and not isinstance(error, InvalidInput)):
                     raise
                 raise _Unbilled(error) from error
-            finally:
-                _reached.reset(token)
 
-        counted = middleware(ask)
+        counted = middleware(send)
 
         async def answer(call: Call) -> Answer:
+            token = _reached.set(_DeliveryState())
             try:
                 return await counted(call)
             except _Unbilled as free:
                 raise free.error from None
+            finally:
+                _reached.reset(token)
 
         return answer
 

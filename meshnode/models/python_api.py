@@ -52,6 +52,10 @@ async def chat(
     answer = await ask(
         _call(model, "chat", {"messages": _as_messages(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
     )
+    return await _chat_response(model, answer)
+
+
+async def _chat_response(model: str, answer: Answer) -> ChatResponse:
     payload = await _read(answer)
     try:
         text = payload["choices"][0]["message"].get("content") or ""
@@ -74,8 +78,10 @@ async def stream(
     model = _observed_model(model, fields)
     body = {"messages": _as_messages(messages), **fields, "stream": True}
     answer = await ask(_call(model, "chat", body, timeout_s=timeout_s, reuse=reuse, stream=True))
-    if answer.status >= 400:
-        await _read(answer)
+    if answer.body is not None or answer.status >= 400:  # an error, or the server does not stream
+        if text := (await _chat_response(model, answer)).text:
+            yield text
+        return
     events = SseParser()
     chunks = answer.chunks
     try:

@@ -20,6 +20,9 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import DONE, SseParser, data_of, read_data
 from meshnode.models.json_bodies import encode
 
+#: Finish reasons of a generation that the server gave up: OpenRouter's, vLLM's and DeepSeek's.
+FAILED_FINISH_REASONS = ("error", "abort", "insufficient_system_resource")
+_FAILURE_MARKERS = tuple(f'"{reason}"'.encode() for reason in FAILED_FINISH_REASONS)  # also finds an `error` field
 _TERMINAL = frozenset({"message_stop", "response.completed", "response.incomplete", "response.done"})
 _PINGS = frozenset({"ping", "keepalive"})
 _PREAMBLE = frozenset({"message_start", "response.created", "response.queued", "response.in_progress"})
@@ -144,7 +147,7 @@ def reports_error(events: bytes) -> bool:
 
 def embedded_error(body: bytes) -> bytes | None:
     """Return the error that a buffered response reports despite its status, as a JSON error body."""
-    if b'"error"' not in body:
+    if not any(marker in body for marker in _FAILURE_MARKERS):
         return None
     try:
         return _error_body(_decode_payload(body), body)
@@ -179,8 +182,8 @@ def _error_body(payload: _Payload, data: bytes) -> bytes | None:
     if payload.type == "response.failed" or payload.status == "failed":
         return encode({"error": (payload.response or payload).error or _UNEXPLAINED})
     for choice in payload.choices or ():
-        if choice.error or choice.finish_reason == "error":
-            return encode({"error": choice.error or _UNEXPLAINED})
+        if choice.error or choice.finish_reason in FAILED_FINISH_REASONS:
+            return encode({"error": choice.error or {"message": f"generation ended with {choice.finish_reason!r}"}})
     return None
 
 

@@ -100,7 +100,7 @@ def should_fail_over(status: int) -> bool:
 
 def with_retry_headers(api: str, status: int, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
     """Return an error response's headers with normalized retry and rate limit headers added."""
-    result = dict(headers)
+    result = {name: value for name, value in headers.items() if name != RETRY_AFTER_MS}  # it may not be a number
     if not is_retryable(status) or result.get(SHOULD_RETRY) == "false":
         return result
     error = error_of(body)
@@ -159,7 +159,7 @@ def seconds(duration: str) -> float | None:
 
 
 def _is_final(api: str, status: int, error: Mapping[str, Any], wait_s: float | None) -> bool:
-    if {error.get("code"), error.get("type")} & _FINAL_CODES:
+    if {str(error.get("code")), str(error.get("type"))} & _FINAL_CODES:
         return True
     if status == 429 and str(error.get("message")).lower().startswith("request too large"):
         return True  # larger than a whole minute's tokens

@@ -12,6 +12,7 @@ import structlog
 from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
+from meshnode.models.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
@@ -104,7 +105,7 @@ class _LimitedBackend:
             self._release(admission)
             raise
         except BaseException:
-            self._settle(call, admission, None)  # the request was sent and may be billed
+            self._settle(call, admission, marked_usage())  # the request was sent and may be billed
             raise
         if answer.status < 400:
             answer.when_read(lambda _, usage: self._settle(call, admission, usage))

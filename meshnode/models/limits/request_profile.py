@@ -9,7 +9,7 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
-from meshnode.models.request_types import INPUT_ONLY, Call
+from meshnode.models.request_types import INPUT_ONLY, Call, Form
 
 #: Initial estimate for an image, or a file given by reference. Vendors scale images down, so bytes say little.
 MEDIA_TOKENS = 1600
@@ -93,7 +93,7 @@ def profile_of(call: Call) -> RequestProfile:
             _count_parts(profile, [msgspec.json.decode(part) for part in parts[1:]])
     except (InvalidInput, *UNDECODABLE):
         return RequestProfile(len(body), has_hidden_input=True)
-    most = fields.max_completion_tokens or fields.max_output_tokens or fields.max_tokens or 0
+    most = _max_output(call.form, fields)
     profile.max_output = 0 if call.form in INPUT_ONLY else min(most, 1 << 24) if most > 0 else None
     profile.choices = min(max(1, fields.n or 1, fields.best_of or 1), 1 << 10)
     if isinstance(fields.prompt, list) and fields.prompt and not isinstance(fields.prompt[0], int):
@@ -117,6 +117,14 @@ def profile_of(call: Call) -> RequestProfile:
         profile.cache_prefix = hash(b"".join(starts)[:_PREFIX_BYTES])
         profile.caches_for_an_hour = b'"1h"' in body
     return profile
+
+
+def _max_output(form: Form, fields: _Fields) -> int:
+    """Return the output limit that a server enforces, or 0 for none. It may ignore the fields of other formats."""
+    if form == "responses":
+        return fields.max_output_tokens or 0
+    newer = fields.max_completion_tokens if form == "chat" else None
+    return max(newer or 0, fields.max_tokens or 0)  # servers differ in which of the two they prefer
 
 
 def _count_parts(profile: RequestProfile, pending: list[Any]) -> None:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import Any
-
-import msgspec
+from collections.abc import Collection
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
-from meshnode.models.providers.http_responses import as_openai, buffered_response, streamed_response
+from meshnode.models.providers.http_responses import as_openai, buffered_response, includes_usage, streamed_response
 from meshnode.models.request_types import ANTHROPIC_FORMS, PATHS, Answer, Call, Form
 from meshnode.models.token_usage import UsageCounter
 from meshnode.models.translation.chat_to_anthropic import MessagesToChatStream, to_chat, to_messages
@@ -36,12 +33,7 @@ class Anthropic:
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
         answer = buffered_response(await self._post(call), _API)
-        if call.form in ANTHROPIC_FORMS:
-            return answer
-        if answer.status >= 400:
-            return as_openai(answer)
-        result = encode(to_chat(object_of(answer.body or b"")))
-        return Answer(answer.status, result, headers=answer.headers, usage=answer.usage)
+        return answer if call.form in ANTHROPIC_FORMS else _as_chat(answer)
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
@@ -49,9 +41,9 @@ class Anthropic:
         if call.form == "messages":
             return answer
         if answer.body is not None:
-            return as_openai(answer)
+            return _as_chat(answer)
         answer.chunks.add(TranslationFilter(MessagesToChatStream(), last=DONE_EVENT))
-        answer.chunks.add(UsageCounter(show=includes_usage(call.body)))
+        answer.chunks.add(UsageCounter(show=includes_usage(call)))
         return answer
 
     async def embed(self, call: Call) -> Answer:
@@ -75,18 +67,9 @@ class Anthropic:
         return await self._server.post("messages", body, VERSION)
 
 
-class _Options(msgspec.Struct):
-    include_usage: bool | None = None
-
-
-class _Streamed(msgspec.Struct):
-    stream_options: _Options | None = None
-
-
-def includes_usage(body: bytes | Mapping[str, Any]) -> bool:
-    """Return whether a streaming chat request sets `include_usage`."""
-    try:
-        options = msgspec.json.decode(body, type=_Streamed).stream_options  # type: ignore[arg-type]
-    except msgspec.MsgspecError:
-        return False
-    return options is not None and bool(options.include_usage)
+def _as_chat(answer: Answer) -> Answer:
+    """Translate a buffered response. A server may send one even if the request was for a stream."""
+    if answer.status >= 400:
+        return as_openai(answer)
+    body = encode(to_chat(object_of(answer.body or b"")))
+    return Answer(answer.status, body, headers=answer.headers, usage=answer.usage)

@@ -9,8 +9,7 @@ from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
-from meshnode.models.providers.anthropic import includes_usage
-from meshnode.models.providers.http_responses import as_openai, buffered_response, streamed_response
+from meshnode.models.providers.http_responses import as_openai, buffered_response, includes_usage, streamed_response
 from meshnode.models.request_types import Answer, Call, Form
 from meshnode.models.token_usage import UsageCounter
 from meshnode.models.translation.chat_to_gemini import (
@@ -39,21 +38,17 @@ class Gemini:
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        answer = buffered_response(await self._post(call, "generateContent"), _API)
-        if answer.status >= 400:
-            return as_openai(answer)
-        result = encode(to_chat(object_of(answer.body or b""), self._name(call), object_of(call.body)))
-        return Answer(answer.status, result, headers=answer.headers, usage=answer.usage)
+        return self._as_chat(call, buffered_response(await self._post(call, "generateContent"), _API))
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
         answer = await streamed_response(await self._post(call, "streamGenerateContent?alt=sse"), _API)
         if answer.body is not None:
-            return as_openai(answer)
+            return self._as_chat(call, answer)
         answer.chunks.add(
             TranslationFilter(GeminiToChatStream(self._name(call), object_of(call.body)), last=DONE_EVENT)
         )
-        answer.chunks.add(UsageCounter(show=includes_usage(call.body)))
+        answer.chunks.add(UsageCounter(show=includes_usage(call)))
         return answer
 
     async def embed(self, call: Call) -> Answer:
@@ -64,7 +59,7 @@ class Gemini:
         if answer.status >= 400:
             return as_openai(answer)
         result = from_embeddings(object_of(answer.body or b""), model, request.get("encoding_format"))
-        return Answer(answer.status, encode(result), headers=answer.headers)
+        return Answer(answer.status, encode(result), headers=answer.headers, usage=answer.usage)
 
     async def is_there(self) -> bool:
         """Return whether the server responds."""
@@ -73,6 +68,13 @@ class Gemini:
     async def aclose(self) -> None:
         """Close all connections."""
         await self._server.aclose()
+
+    def _as_chat(self, call: Call, answer: Answer) -> Answer:
+        """Translate a buffered response. A server may send one even if the request was for a stream."""
+        if answer.status >= 400:
+            return as_openai(answer)
+        body = encode(to_chat(object_of(answer.body or b""), self._name(call), object_of(call.body)))
+        return Answer(answer.status, body, headers=answer.headers, usage=answer.usage)
 
     def _name(self, call: Call) -> str:
         return (self._model or call.model).removeprefix("models/")

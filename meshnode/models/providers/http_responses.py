@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 
+import msgspec
+
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import RemoteError
-from meshnode.models.billable import mark_reached
+from meshnode.models.billable import mark_reached, mark_usage
 from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode
-from meshnode.models.request_types import Answer, Usage
+from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.response_status import StreamStatus, embedded_error
 from meshnode.models.response_stream import EventFilter, ResponseStream
 from meshnode.models.stream_timer import StreamTimer, current_timer
@@ -48,6 +50,7 @@ def buffered_response(reply: UpstreamResponse, api: str) -> Answer:
         ) from None
     if (error := embedded_error(reply.body)) is not None:
         return _error_response(reply, api, error, usage)
+    mark_usage(usage)
     return Answer(reply.status, reply.body, headers=headers, usage=usage)
 
 
@@ -124,6 +127,18 @@ class _StatusCheck(EventFilter):
 
     def on_error(self, error: Exception) -> Exception | None:
         return None if isinstance(error, RemoteError) and self._status.is_terminated else error
+
+
+class _StreamOptions(msgspec.Struct):
+    include_usage: bool | None = None
+
+
+def includes_usage(call: Call) -> bool:
+    """Return whether a streaming chat request sets `include_usage`."""
+    try:
+        return bool(msgspec.json.decode(call.fields.get("stream_options", b"{}"), type=_StreamOptions).include_usage)
+    except UNDECODABLE:
+        return False
 
 
 def forwarded_headers(headers: Mapping[str, str]) -> dict[str, str]:

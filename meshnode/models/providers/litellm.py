@@ -18,8 +18,7 @@ from meshnode.errors import ConfigError, MeshTimeout
 from meshnode.models.billable import mark_reached
 from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
-from meshnode.models.providers.anthropic import includes_usage
-from meshnode.models.providers.http_responses import buffered_response, streamed_response
+from meshnode.models.providers.http_responses import buffered_response, includes_usage, streamed_response
 from meshnode.models.request_types import Answer, Call, Form
 from meshnode.models.translation.content import address_of, file_url, messages_of, parts_of, without
 from meshnode.models.translation.failures import generation_failed, reading_request
@@ -55,7 +54,7 @@ class LiteLLM:
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        return await streamed_response(await self._send(call), _API, show_usage=includes_usage(call.body))
+        return await streamed_response(await self._send(call), _API, show_usage=includes_usage(call))
 
     async def embed(self, call: Call) -> Answer:
         """Return embeddings for the input texts."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
 
 from meshnode.models.json_bodies import encode
+from meshnode.models.response_status import FAILED_FINISH_REASONS
 from meshnode.models.translation.content import json_object, parts_of, text_of
 from meshnode.models.translation.failures import generation_failed, raise_if_error
 
@@ -68,7 +69,7 @@ class ChatBlocks:
         for choice in chunk.get("choices") or ():
             raise_if_error(choice)
             self.finish_reason = choice.get("finish_reason") or self.finish_reason
-            if self.finish_reason in ("error", "abort", "insufficient_system_resource"):
+            if self.finish_reason in FAILED_FINISH_REASONS:
                 raise generation_failed(f"finish_reason is {self.finish_reason}")
             if isinstance(choice.get("stop_reason"), str):  # vLLM reports the matched stop sequence
                 self.stop_sequence = choice["stop_reason"]

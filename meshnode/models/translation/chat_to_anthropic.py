@@ -238,14 +238,14 @@ def finish_reason(reason: Any) -> str:
 
 def usage(payload: Mapping[str, Any]) -> dict[str, Any]:
     """Convert usage to the chat format, where prompt tokens include cached tokens."""
-    cached = payload.get("cache_read_input_tokens") or 0
-    prompt = (payload.get("input_tokens") or 0) + cached + (payload.get("cache_creation_input_tokens") or 0)
+    cached, written = payload.get("cache_read_input_tokens") or 0, payload.get("cache_creation_input_tokens") or 0
+    prompt = (payload.get("input_tokens") or 0) + cached + written
     completion = payload.get("output_tokens") or 0
     return {
         "prompt_tokens": prompt,
         "completion_tokens": completion,
         "total_tokens": prompt + completion,
-        "prompt_tokens_details": {"cached_tokens": cached},
+        "prompt_tokens_details": {"cached_tokens": cached, **({"cache_write_tokens": written} if written else {})},
     }
 
 

@@ -319,14 +319,16 @@ def to_embeddings(body: Mapping[str, Any], model: str) -> dict[str, Any]:
     return {"requests": [{**common, "content": {"parts": [{"text": text}]}} for text in inputs]}
 
 
+@reading_response()
 def from_embeddings(response: Mapping[str, Any], model: str, encoding: Any) -> dict[str, Any]:
     """Convert Gemini embeddings to OpenAI's format, base64-encoded if requested."""
-    vectors = [one.get("values") or [] for one in response.get("embeddings") or ()]
+    vectors = [one["values"] for one in response["embeddings"]]
     data = [
         {"object": "embedding", "index": at, "embedding": _packed(one) if encoding == "base64" else one}
         for at, one in enumerate(vectors)
     ]
-    return {"object": "list", "data": data, "model": model, "usage": {"prompt_tokens": 0, "total_tokens": 0}}
+    tokens = (response.get("usageMetadata") or {}).get("promptTokenCount") or 0
+    return {"object": "list", "data": data, "model": model, "usage": {"prompt_tokens": tokens, "total_tokens": tokens}}
 
 
 def _packed(vector: Sequence[float]) -> str:

@@ -12,9 +12,11 @@ import pytest
 
 from consensus.machines.ledger import NANO, NONE
 from meshnode.core.config.node import Config
+from meshnode.errors import RemoteError
 from meshnode.models.limits.accounts import server_account
 from meshnode.models.limits.learned_limits import reported_limits
 from meshnode.models.limits.remove_limit import end
+from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.models.request_types import Call, Form, Origin, Usage
@@ -65,6 +67,34 @@ async def test_missing_usage_is_charged_as_reserved() -> None:
         await anext(answer.chunks)
         await answer.aclose()
         assert spent_usd(node) == pytest.approx(0.08, rel=0.01)
+
+
+async def test_untranslatable_response_is_charged_its_usage() -> None:
+    usage = {"promptTokenCount": 1000, "thoughtsTokenCount": 3000}
+    body = {"candidates": [{"finishReason": "MALFORMED_FUNCTION_CALL"}], "usageMetadata": usage}
+    async with (
+        Stub(whole(200, body)) as stub,
+        mesh({"m": {"base": stub.base, "api": "gemini", **PRICED}}) as (node,),
+    ):
+        with pytest.raises(RemoteError, match="MALFORMED_FUNCTION_CALL"):
+            await node.models.own["m"].answer(call())
+        assert spent_usd(node) == pytest.approx(0.032)
+
+
+@pytest.mark.parametrize(
+    ("form", "fields", "bound"),
+    [
+        ("chat", {"max_output_tokens": 1}, None),
+        ("chat", {"max_completion_tokens": 1, "max_tokens": 900}, 900),
+        ("messages", {"max_completion_tokens": 1, "max_tokens": 900}, 900),
+        ("responses", {"max_tokens": 1}, None),
+        ("responses", {"max_completion_tokens": 1, "max_output_tokens": 900}, 900),
+    ],
+)
+def test_output_limit_that_a_server_may_ignore_is_no_bound(
+    form: Form, fields: dict[str, int], bound: int | None
+) -> None:
+    assert profile_of(call(form, **fields)).max_output == bound
 
 
 async def test_photos_fit_a_token_limit_and_oversized_text_is_rejected() -> None:
