@@ -262,9 +262,13 @@ class Runner:
             self._loop.call_later(CANCEL_GRACE_S, self._interrupt, running)
 
     def _drop(self, running: _Running, why: MeshError) -> None:
-        running.dropped = True
         if running.task is not None:
+            coroutine: Any = running.task.get_coro()
+            if not running.dropped and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                # A task that is cancelled before its first step runs none of its code, and so cannot finish its job.
+                running.task.add_done_callback(lambda _: self._finish(running))
             running.task.cancel()
+        running.dropped = True
         for call, future in running.calls.items():
             self._calls.pop(call, None)
             future.set_exception(why)
@@ -329,6 +333,8 @@ class Runner:
             running.outcome = Done(running.job, TaskReply(error=describe(error), worker=self._name))
 
     def _build_and_run(self, running: _Running, task: Task) -> None:
+        if running.dropped:
+            return  # timed out or cancelled before a thread took it, when there was nothing to interrupt
         program = running.program
         if program is None:
             try:
