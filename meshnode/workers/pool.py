@@ -50,7 +50,7 @@ from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
 from meshnode.workers.timeout_enforcement import TimeoutEnforcer
 from meshnode.workers.tool_calls import OnToolCall, ToolCalls
 
-OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker, and again before killing it
+OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker
 MAX_TOOL_CALLS = 256
 MAX_CRASHING_JOBS = 1024
 MAX_TIMEOUT_S = 7 * 86400.0

@@ -18,6 +18,7 @@ from meshnode.workers.protocol import RunTool
 from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
 
 MIN_TICKS = 3
+KILL_AFTER_S = 2.0  # how long an interrupted worker may stay silent
 
 
 class TimeoutEnforcer:
@@ -34,10 +35,10 @@ class TimeoutEnforcer:
         self._assignment = assignment
         self._supervisor = supervisor
         self._time_limits = time_limits
-        self._ticks: dict[SupervisedWorker, dict[int, int]] = {}  # CPU ticks per job at the last check
+        self._ticks: dict[SupervisedWorker, dict[int, int]] = {}  # CPU ticks per job at the first check
 
     def check(self, now: float, *, grace_s: float) -> int:
-        """Interrupt or kill blocked workers; return the number of jobs failed. grace_s: the delay per step."""
+        """Interrupt or kill blocked workers; return the number of jobs failed. grace_s: the delay before that."""
         late: dict[SupervisedWorker, set[int]] = {}
         for job in self._jobs.values():
             # Include cancelled jobs: they still block their worker.
@@ -55,19 +56,17 @@ class TimeoutEnforcer:
             if member.disturbed_at is None:
                 member.disturbed_at = now
             culprit = self._computing(member)
-            if culprit in jobs or now >= member.disturbed_at + grace_s:
+            if culprit in jobs or now >= member.disturbed_at + KILL_AFTER_S:
                 ended += self._end(member, jobs, culprit)
             else:
                 member.worker.interrupt()
         return ended
 
     def _computing(self, member: SupervisedWorker) -> int | None:
-        """Return the job that dominated CPU use since the last check, if any."""
+        """Return the job that dominated CPU use since its worker became overdue, if any."""
         pid = member.worker.pid
         ticks = read_jobs(pid) if pid is not None else {}
-        before, self._ticks[member] = self._ticks.get(member), ticks
-        if before is None:
-            return None
+        before = self._ticks.setdefault(member, ticks)  # on a busy host, one interval may hold too few ticks
         grown = sorted((count - before.get(job, count), job) for job, count in ticks.items())
         most, job = grown[-1] if grown else (0, 0)
         return job if most >= MIN_TICKS and most >= 3 * (grown[-2][0] if len(grown) > 1 else 0) else None
