@@ -55,8 +55,8 @@ async def test_task_timeout_frees_a_worker_from_a_hung_server() -> None:
         with suppress(MeshTimeout):
             await one.evaluate("waits", ROWS[:1], metric="exact", task_timeout_s=1)
         await until(lambda: stub.in_flight == 0)
-        figures = one._parts.work.statistics()
-        assert (figures["busy"], figures["restarts"]) == (0, 0), "the worker did not need a restart"
+        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        assert one._parts.work.statistics()["restarts"] == 0, "the worker did not need a restart"
 
 
 async def test_no_spending_after_the_budget_is_exhausted() -> None:

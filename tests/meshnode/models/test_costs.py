@@ -85,6 +85,7 @@ async def test_wrong_url_fails_over_to_another_node() -> None:
 
 async def test_timed_out_request_is_charged() -> None:
     async with Stub(silence) as stub, mesh({"m": {"base": stub.base, "timeout_s": 0.1, **PRICED}}) as (node,):
-        with pytest.raises(MeshTimeout):
-            await node.models.own["m"].answer(CHAT)
+        while not stub.asked:  # on a busy machine it may time out before it is sent
+            with pytest.raises(MeshTimeout):
+                await node.models.own["m"].answer(CHAT)
         assert node.models.spending.totals["m"].money > 0

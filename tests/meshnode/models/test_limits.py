@@ -287,12 +287,15 @@ async def test_clock_skew_does_not_open_a_second_budget(monkeypatch: pytest.Monk
         async with mesh({}, {}, {"gpt": day}) as nodes:
             wrong = nodes[2].models.limits
             monkeypatch.setattr("meshnode.models.limits.service.time", Clock(3 * 86_400))
+            began = time.time()
             assert (await nodes[2].models.ask(call())).status == 200
             # The spend is committed, but this node's replica may lag.
             await until(lambda: (account := wrong.ledger.get("model gpt")) is not None and account.periods)
             account = wrong.ledger.get("model gpt")
             assert account is not None
-            assert list(account.periods) == [wrong.ledger.period("model gpt", int(time.time() // 86_400))]
+            # There are two periods if the test runs across midnight.
+            today = {wrong.ledger.period("model gpt", int(at // 86_400)) for at in (began, time.time())}
+            assert account.periods.keys() <= today
 
 
 class Clock:

@@ -21,6 +21,8 @@ from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.tracing import answer_within, begin_span
 from tests.meshnode.models.clock import run
 
+pytestmark = pytest.mark.usefixtures("seeded_jitter")
+
 CALL = Call("small", "chat", b'{"messages":[]}')
 STREAMED = Call("small", "chat", b'{"messages":[]}', stream=True)
 

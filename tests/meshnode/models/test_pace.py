@@ -14,6 +14,8 @@ from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.request_types import Answer, Call
 from tests.meshnode.models.clock import run
 
+pytestmark = pytest.mark.usefixtures("seeded_jitter")
+
 CALL = Call("small", "chat", b'{"messages":[]}')
 MINUTES = 5
 

@@ -21,6 +21,8 @@ from meshnode.node.controllers.decision_log import DecisionLog
 from meshnode.node.controllers.engine import TuningEngine
 from tests.meshnode.models.clock import run
 
+pytestmark = pytest.mark.usefixtures("seeded_jitter")
+
 HEALTHY_S, OUTAGE_S, LIMIT_S = 300.0, 900.0, 60.0
 RECOVERED_AT = HEALTHY_S + OUTAGE_S
 BODY = b'{"choices":[{"message":{"content":"a"},"finish_reason":"stop"}]}'

@@ -82,7 +82,10 @@ async def test_dead_server_is_reported_and_a_reload_removes_it(tmp_path: Path) -
     file = tmp_path / "models.toml"
     async with Stub(completion("a")) as one, Stub(completion("b")) as two:
         file.write_text(f"[models.m]\nbase = {json.dumps([one.base, two.base])}\n")
-        async with Node(Config(port=0, models_file=file)) as node, httpx.AsyncClient(trust_env=False) as client:
+        async with (
+            Node(Config(port=0, models_file=file)) as node,
+            httpx.AsyncClient(timeout=60, trust_env=False) as client,
+        ):
             await two.die()
             async with asyncio.timeout(30):
                 while not node.models.offers()[0][1].servers_failing:

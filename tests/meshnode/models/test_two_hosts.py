@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
+import pytest
+
 from meshnode.core.config.node import Config
 from meshnode.node import Node
 from tests.lazy import openai
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, completion
+from tests.waiting import until
 
 PLACES = 2
 CALLS = 32
@@ -52,6 +55,7 @@ async def tokens_s(base: str, key: str) -> float:
         return tokens / (loop.time() - began)
 
 
+@pytest.mark.usefixtures("equal_speeds")
 async def test_an_unchanged_client_gets_twice_the_tokens() -> None:
     running: list[Paced] = []
     paces = Paced(running), Paced(running)
@@ -67,9 +71,7 @@ async def test_an_unchanged_client_gets_twice_the_tokens() -> None:
                 gossip_profile="local",
             )
             nodes.append(await stack.enter_async_context(Node(config)))
-        async with asyncio.timeout(20):
-            while len(nodes[0].models.offers()) < 2:  # noqa: ASYNC110 - gossip has no event for it
-                await asyncio.sleep(0.01)
+        await until(lambda: len(nodes[0].models.offers()) == 2, "both offers")
         together = await tokens_s(f"http://{nodes[0].ready['http']}/v1", nodes[0].model_key or "")
     print(f"one server {alone:.0f} tokens/s, two hosts {together:.0f}: {together / alone:.2f} times")
     # Assert on concurrency, which unlike throughput does not depend on machine load.

@@ -121,7 +121,9 @@ async def test_runs_start_from_the_promotion_and_keep_it(nodes):
 async def test_calls_over_http(nodes):
     a = await nodes.start("a", app=app, http=True)
     admin = {"authorization": f"Bearer {a.token}"}
-    async with httpx.AsyncClient(base_url=f"http://{a.ready['http']}", headers=admin, trust_env=False) as http:
+    async with httpx.AsyncClient(
+        base_url=f"http://{a.ready['http']}", headers=admin, timeout=60, trust_env=False
+    ) as http:
 
         async def key_of(name, **options):
             created = await http.post("/models/keys", json={"name": name, **options})

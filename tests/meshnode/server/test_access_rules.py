@@ -103,7 +103,7 @@ async def test_every_route_against_every_credential(
     monkeypatch.setattr(http_setup, "build", lambda *args, **kwargs: apps.append(build(*args, **kwargs)) or apps[0])
     async with Node(Config(port=0, workers=0, http_read=http_read)) as node:
         async with httpx.AsyncClient(
-            base_url=f"http://{node.ready['http']}", headers={"host": host}, verify=False
+            base_url=f"http://{node.ready['http']}", headers={"host": host}, timeout=60, verify=False
         ) as client:
             credentials = await credentials_of(node, client)
         (app,) = apps

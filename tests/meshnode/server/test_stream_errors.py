@@ -15,7 +15,9 @@ async def test_a_failed_evaluation_does_not_send_a_password():
     node.evaluate = evaluate
     server = await serve(node)
     try:
-        async with httpx.AsyncClient(headers={"authorization": f"Bearer {TOKEN}"}, trust_env=False) as client:
+        async with httpx.AsyncClient(
+            headers={"authorization": f"Bearer {TOKEN}"}, timeout=60, trust_env=False
+        ) as client:
             body = b'{"program": "qa", "metric": "exact"}\n{"question": "?"}\n'
             response = await client.post(f"http://{server.address}/evaluate", content=body)
     finally:

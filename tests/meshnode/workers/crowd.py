@@ -199,9 +199,11 @@ def misbehave() -> Any:
             case "stop" if mark(path):
                 os.kill(os.getpid(), signal.SIGSTOP)
             case "spin":
+                mark(path)
                 while True:
                     pass
             case "sleep":
+                mark(path)
                 time.sleep(600)
             case "memory":
                 hog = [bytearray(1 << 24) for _ in range(12)]  # no more: others need memory, too

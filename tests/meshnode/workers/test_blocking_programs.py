@@ -40,7 +40,9 @@ def mixed():
         Path(inputs["began"]).touch()
         if inputs["block"]:
             time.sleep(600)  # the mistake: it holds up all coroutines of this worker
-        await asyncio.sleep(0.3)
+        while not Path(inputs["blocked"]).exists():
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # so that an expired deadline would take effect
         with open(inputs["ran"], "a") as file:
             file.write("x")
         return {"answer": "done"}
@@ -50,14 +52,13 @@ def mixed():
 
 async def test_blocking_coroutine_is_interrupted_and_others_continue(one_worker: WorkerPool, tmp_path: Path) -> None:
     def run(number: int, timeout_s: float) -> asyncio.Task[object]:
-        asked = task(
-            "mixed", began=f"{tmp_path}/{number}", ran=f"{tmp_path}/ran", block=number == 3, timeout_s=timeout_s
-        )
-        return asyncio.ensure_future(one_worker.run(asked))
+        files = {"began": f"{tmp_path}/{number}", "ran": f"{tmp_path}/ran"}
+        files["blocked"] = f"{tmp_path}/3" if number else files["began"]  # the first run only builds the program
+        return asyncio.ensure_future(one_worker.run(task("mixed", block=number == 3, timeout_s=timeout_s, **files)))
 
     await run(0, 30)
     began = time.monotonic()
-    running = [run(number, 0.6) for number in range(1, 7)]
+    running = [run(number, 1.2) for number in range(1, 7)]
     outcomes = await asyncio.gather(*running, return_exceptions=True)
     assert [isinstance(outcome, MeshTimeout) for outcome in outcomes] == [number == 3 for number in range(1, 7)]
     assert (tmp_path / "ran").read_text() == "x" * 6, "nobody ran twice"

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from meshnode.errors import Closed, MeshTimeout, Overloaded
+from meshnode.errors import Closed, Overloaded
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.protocol import Task
 from tests.meshnode.workers.conftest import answer, out_of_time, task
@@ -47,8 +47,8 @@ async def test_timeout_does_not_affect_other_runs(pool: WorkerPool, tmp_path: Pa
     await pool.run(task("misbehave", how="nothing"))  # built: the time counts from here
     other = asyncio.create_task(pool.run(task("wait", began=str(tmp_path / "began"), end=str(tmp_path / "end"))))
     await until((tmp_path / "began").exists)
-    with pytest.raises(MeshTimeout, match=r"program 'misbehave' ran longer than 0\.1 s"):
-        await pool.run(task("misbehave", timeout_s=0.1, how=how))
+    late = task("misbehave", timeout_s=0.1, how=how, path=str(tmp_path / "late"))
+    await out_of_time(pool, late, (tmp_path / "late").exists, match=r"program 'misbehave' ran longer than 0\.1 s")
     assert answer(await pool.run(task("echo", text="next"))) == "next"
     if how == "sleep":  # it can't be interrupted: its worker is replaced, and ends with its other run
         await until(lambda: {"retiring", "ready"} <= {worker["state"] for worker in pool.statistics()["workers"]})

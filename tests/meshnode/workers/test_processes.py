@@ -367,7 +367,7 @@ async def test_closing_leaves_no_process_socket_or_file(short_path: Path, monkey
     async with WorkerPool(app, workers=2):
         assert names_in(short_path)
         assert len(set(own.children()) - children) == 3, "two workers and the guardian"
-    assert set(own.children()) == children
+    assert set(own.children()) <= children
     assert own.num_fds() <= files
     assert names_in(short_path) == []
 

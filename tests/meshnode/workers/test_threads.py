@@ -32,8 +32,8 @@ def test_an_interrupt_ends_python_code_and_the_thread_goes_on(threads: Threads) 
     started, ended = threading.Event(), threading.Event()
 
     def spin() -> None:
-        started.set()
         try:
+            started.set()
             while True:
                 pass
         except BaseException as error:

@@ -17,6 +17,8 @@ app = meshnode.App()
 def short():
     return lambda inputs: {"answer": time.sleep(inputs["s"])}
 
+app.program("long", timeout_s=60)(short)
+
 @app.program("slow_to_build", build_timeout_s=0.3)
 def slow_to_build():
     time.sleep(600)
@@ -25,11 +27,11 @@ def slow_to_build():
 
 
 async def test_shorter_of_app_and_caller_timeout_applies(one_worker: WorkerPool) -> None:
-    assert answer(await one_worker.run(task("short", s=0))) is None  # built
+    assert answer(await one_worker.run(task("long", s=0))) is None
     with pytest.raises(MeshTimeout, match=r"ran longer than 0\.2 s, its timeout_s in @app\.program\('short'\)"):
-        await one_worker.run(task("short", s=1))
+        await one_worker.run(task("short", s=600))
     with pytest.raises(MeshTimeout, match=r"ran longer than 0\.1 s, the caller's task_timeout_s"):
-        await one_worker.run(task("short", s=1, timeout_s=0.1))
+        await one_worker.run(task("short", s=600, timeout_s=0.1))
 
 
 async def test_build_timeout_is_an_app_error(one_worker: WorkerPool) -> None:

@@ -69,7 +69,9 @@ def test_restarted_validator_reveals_the_scores_it_committed_to(cluster: Cluster
     for number in (2, 3, 4):  # the second scores long before the others
         launch(cluster, number, first.seed, delay_s=0.0 if number == 2 else SLOW_S)
     second = cluster.collect()[0]
-    wait_until(lambda: sum(one["state"] == "alive" for one in cluster.members(first)) == 4, "four nodes", 120)
+    wait_until(
+        lambda: sum(one["state"] == "alive" and one["slots"] > 0 for one in cluster.members(first)) == 4, "four workers"
+    )
     data = tmp_path / "data.jsonl"
     data.write_text("".join(json.dumps(example) + "\n" for example in examples(16)))
     said = (tmp_path / "said").open("wb")

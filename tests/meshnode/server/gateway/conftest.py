@@ -15,7 +15,7 @@ from meshnode.node.blocking_client import BlockingMesh
 from tests.meshnode.models.stub import Stub
 from tests.meshnode.server.gateway.vendors import vendor_response
 
-HURRIED = 10
+SPARE_MODELS = 10
 
 
 class Served:
@@ -35,10 +35,11 @@ def served() -> Iterator[Served]:
     asyncio.run_coroutine_threadsafe(server.__aenter__(), loop).result()
     try:
         small = {"base": server.base, "model": "org/tiny"}
-        short_timeouts = {"timeout_s": 0.3, "first_token_timeout_s": 0.3, "gap_timeout_s": 0.3}
         # One model per test that breaks its server, so that circuit breakers do not interfere.
-        hurried = {f"hurried-{number}": {**small, **short_timeouts} for number in range(HURRIED)}
-        with BlockingMesh(Config(port=0, models={"small": small, **hurried})) as mesh:
+        models = {f"faulty-{number}": small for number in range(SPARE_MODELS)}
+        # Each has only the timeout that its test expects, because a busy machine could exceed any other.
+        models |= {"short-gap": {**small, "gap_timeout_s": 0.3}, "short-timeout": {**small, "timeout_s": 0.3}}
+        with BlockingMesh(Config(port=0, models={"small": small, **models})) as mesh:
             # Fail fast instead of waiting for the server to recover.
             mesh._node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
             yield Served(mesh, server)

@@ -80,7 +80,7 @@ async def test_request_passes_through_unchanged(client: httpx.AsyncClient, model
 async def test_gateway_requires_the_model_key(
     server: HttpServer, models: StandIn, headers: dict[str, str], status: int
 ) -> None:
-    async with httpx.AsyncClient(base_url=f"http://{server.address}", verify=False) as client:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
         assert (await client.get("/v1/models", headers=headers)).status_code == status
         answer = await client.post("/v1/chat/completions", json=CHAT, headers=headers)
         assert answer.status_code == status
@@ -95,7 +95,7 @@ async def test_gateway_requires_the_model_key(
 
 @pytest.mark.parametrize("said", ["usr=alice", "alice", "user=alice&rnu=x", "&".join(f"user=a{n}" for n in range(9))])
 async def test_invalid_key_suffix_is_rejected(server: HttpServer, models: StandIn, said: str) -> None:
-    async with httpx.AsyncClient(base_url=f"http://{server.address}") as client:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
         asked = {"json": CHAT, "headers": {"x-api-key": f"{KEY}/{said}"}}
         answer = await client.post("/v1/chat/completions", **asked)
         assert (answer.status_code, models.calls) == (401, [])
@@ -103,7 +103,7 @@ async def test_invalid_key_suffix_is_rejected(server: HttpServer, models: StandI
 
 
 async def test_missing_v1_prefix_gets_a_hint(server: HttpServer, models: StandIn) -> None:
-    async with httpx.AsyncClient(base_url=f"http://{server.address}") as client:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
         answer = await client.post("/chat/completions", json=CHAT, headers={"x-api-key": KEY})
         assert (answer.status_code, models.calls) == (404, [])
         assert f"under /v1: http://{server.address}/v1" in answer.text

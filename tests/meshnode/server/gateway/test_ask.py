@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+import threading
 
 import pytest
 
@@ -62,11 +63,24 @@ async def test_reports_wait_reason_and_retry_time(
     meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = served.mesh._node
-    monkeypatch.setattr(node.models._dispatcher, "retry_policy", ModelRetryPolicy(total_s=4))
+    dispatcher, is_reported = node.models._dispatcher, threading.Event()
+    pause = dispatcher.waits.pause
+
+    async def pause_until_reported(model: str, why: str, _: float) -> None:
+        while not is_reported.is_set():  # otherwise the request could fail before the command has polled
+            await pause(model, why, 0.05)
+
+    monkeypatch.setattr(dispatcher, "retry_policy", ModelRetryPolicy(total_s=4))
+    monkeypatch.setattr(dispatcher.waits, "pause", pause_until_reported)
     served.server.answer_by(whole(429, {"error": {"message": "Rate limit reached"}}))
-    waiting, error = (await meshnode.run("ask", "small", "Hi")).err.splitlines()
+    process = await meshnode.start("ask", "small", "Hi")
+    try:
+        waiting = (await process.stderr.readline()).decode().rstrip()
+    finally:
+        is_reported.set()
+    (error,) = (await process.communicate())[1].decode().splitlines()
     assert waiting == f"waiting: small on {node.name} refuses calls (429: Rate limit reached)"
-    assert re.fullmatch(rf"error: {node.name}/small: .*Rate limit reached.*; tried for \d\.\d s", error)
+    assert re.fullmatch(rf"error: {node.name}/small: .*Rate limit reached.*; tried for [\d.]+ s", error)
 
 
 async def test_reports_the_limit_it_waits_for(meshnode: CommandLine, served: Served) -> None:

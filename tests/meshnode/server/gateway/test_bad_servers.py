@@ -8,7 +8,7 @@ import pytest
 
 from tests.lazy import anthropic, openai
 from tests.meshnode.models.stub import StubHandler, chunk, events, raw, silence, whole
-from tests.meshnode.server.gateway.conftest import HURRIED, Served
+from tests.meshnode.server.gateway.conftest import SPARE_MODELS, Served
 from tests.meshnode.server.gateway.vendors import STREAMED_MESSAGE, TEXT, named, vendor_response
 
 MESSAGES = [{"role": "user", "content": "Say hello."}]
@@ -23,14 +23,14 @@ def server(served: Served) -> Iterator[Served]:
 
 
 @pytest.fixture
-def hurried(numbers: Iterator[int]) -> str:
-    """The name of an unused model with short timeouts."""
-    return f"hurried-{next(numbers)}"
+def faulty(numbers: Iterator[int]) -> str:
+    """The name of an unused model."""
+    return f"faulty-{next(numbers)}"
 
 
 @pytest.fixture(scope="module")
 def numbers() -> Iterator[int]:
-    return iter(range(HURRIED))
+    return iter(range(SPARE_MODELS))
 
 
 @pytest.fixture(scope="module")
@@ -62,22 +62,23 @@ def test_invalid_response_raises_a_clear_error(
     server: Served,
     of_openai: openai.OpenAI,
     of_anthropic: anthropic.Anthropic,
-    hurried: str,
+    faulty: str,
     way: StubHandler,
     told: str,
 ) -> None:
     server.server.answer_by(way)
+    model = "short-timeout" if way is silence else faulty
     with pytest.raises(openai.InternalServerError, match=told):
-        of_openai.chat.completions.create(model=hurried, messages=MESSAGES)
+        of_openai.chat.completions.create(model=model, messages=MESSAGES)
     with pytest.raises(anthropic.InternalServerError, match=told):
-        of_anthropic.messages.create(model=hurried, messages=MESSAGES, max_tokens=9)
+        of_anthropic.messages.create(model=model, messages=MESSAGES, max_tokens=9)
     server.server.answer_by(vendor_response)
     assert of_openai.chat.completions.create(model="small", messages=MESSAGES).choices[0].message.content == TEXT
 
 
 @pytest.mark.parametrize("end", [b"", None], ids=["breaks off", "stops for ever"])
 def test_truncated_openai_stream_raises(
-    server: Served, of_openai: openai.OpenAI, hurried: str, end: bytes | None
+    server: Served, of_openai: openai.OpenAI, faulty: str, end: bytes | None
 ) -> None:
     if end is None:
 
@@ -88,16 +89,17 @@ def test_truncated_openai_stream_raises(
         server.server.answer_by(stall)
     else:
         server.server.answer_by(events(chunk("Hel"), end=end))
-    stream = of_openai.chat.completions.create(model=hurried, messages=MESSAGES, stream=True)
+    model = "short-gap" if end is None else faulty
+    stream = of_openai.chat.completions.create(model=model, messages=MESSAGES, stream=True)
     assert next(stream).choices[0].delta.content == "Hel"
     with pytest.raises(openai.APIError):
         next(stream)
 
 
-def test_truncated_anthropic_stream_raises(server: Served, of_anthropic: anthropic.Anthropic, hurried: str) -> None:
+def test_truncated_anthropic_stream_raises(server: Served, of_anthropic: anthropic.Anthropic, faulty: str) -> None:
     start, block, word, *_ = STREAMED_MESSAGE
     server.server.answer_by(named(start, block, word, end=b""))
-    with of_anthropic.messages.stream(model=hurried, messages=MESSAGES, max_tokens=9) as stream:
+    with of_anthropic.messages.stream(model=faulty, messages=MESSAGES, max_tokens=9) as stream:
         texts = stream.text_stream
         assert next(texts) == "Hel"
         with pytest.raises(anthropic.APIStatusError, match=r"closed the connection|broke off"):

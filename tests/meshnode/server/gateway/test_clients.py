@@ -69,7 +69,7 @@ def test_anthropic_chats_streams_and_lists_models(of_anthropic: anthropic.Anthro
 def test_clients_raise_their_native_errors(
     of_openai: openai.OpenAI, of_anthropic: anthropic.Anthropic, served: Served
 ) -> None:
-    with pytest.raises(openai.NotFoundError, match=r"did you mean 'small'\?.* available: hurried-0") as unknown:
+    with pytest.raises(openai.NotFoundError, match=r"did you mean 'small'\?.* available: faulty-0") as unknown:
         of_openai.chat.completions.create(model="smal", messages=MESSAGES)
     assert unknown.value.code == "model_not_found"
     with pytest.raises(anthropic.NotFoundError, match="did you mean 'small'"):

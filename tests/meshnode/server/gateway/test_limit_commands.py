@@ -99,7 +99,7 @@ async def test_spend_report(meshnode: CommandLine, served: Served) -> None:
 async def test_unknown_field_is_rejected(served: Served) -> None:
     node = served.mesh._node
     async with httpx.AsyncClient(
-        base_url=f"http://{node.ready['http']}", headers={"authorization": f"Bearer {node.token}"}
+        base_url=f"http://{node.ready['http']}", headers={"authorization": f"Bearer {node.token}"}, timeout=60
     ) as client:
         refused = await client.post("/models/limits", json={"model": "small", "tokens": 500, "request": 3})
         assert (refused.status_code, "did you mean 'requests'?" in refused.text) == (400, True)

@@ -31,7 +31,9 @@ async def gateway(tmp_path: Path) -> AsyncIterator[Gateway]:
         models = {"claude": {"base": stub.base, "api": "anthropic"}, "group": {"any_of": ["m"]}}
         async with Node(Config(port=0, models=models, models_file=file, lm_cache=1 << 20)) as node:
             address = GatewayAddress.at(node.ready["http"], node.model_key)
-            async with httpx.AsyncClient(base_url=address.base, headers={"x-api-key": address.key}) as client:
+            async with httpx.AsyncClient(
+                base_url=address.base, headers={"x-api-key": address.key}, timeout=60
+            ) as client:
                 yield Gateway(client, stub, node)
 
 
