@@ -65,7 +65,7 @@ know, take the default for what is missing (`?`). Bodies are `bin`. A fault is `
     11 Chunk     [11, transfer, index from 0, total size]
     12 ChunkAck  [12, transfer, index, fault? = nil]
     13 Window    [13, in_flight]                       limit on outstanding requests
-    14 Goodbye   [14, fault]                           a packet was not understood
+    14 Goodbye   [14, fault]                           pending requests will get no response
     15 ChunkedMessage [15, transfer, chunks, message]  a message of kind 1, 2, 3 or 7 whose body was sent in chunks
     16 Reliable  [16, sequence, first, message]        a message of kind 1 to 8 with reliable delivery
     17 SequenceTrailer [17, place, taken]              last in a packet, while there is a direct link

@@ -129,7 +129,7 @@ class Window(msgspec.Struct, array_like=True, tag=13, gc=False):
 
 
 class Goodbye(msgspec.Struct, array_like=True, tag=14, gc=False):
-    """Reports that the sender could not decode a packet from this link."""
+    """Fails the receiver's pending requests: the sender could not decode a packet, or lost the link for responses."""
 
     fault: Fault
 

@@ -345,6 +345,6 @@ class Inbox:
         peer.window = max(1, min(window.in_flight, self._window))
 
     def _on_goodbye(self, peer: Peer, goodbye: Goodbye) -> None:
-        """Fail all requests to a peer that cannot decode our packets."""
+        """Fail all requests to a peer that cannot decode our packets or has lost its responses."""
         self._drops.count("refused_by_peer")
         self._pending.fail_all(goodbye.fault, peer)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from channels.coarse_timer import CoarseTimer
 from channels.direct_link import ReorderBuffer
 from channels.direct_link_pool import DirectLinkPool
-from channels.envelope import Subscribe
+from channels.envelope import Goodbye, Subscribe
 from channels.errors import Fault
 from channels.outbox import Outbox
 from channels.peers import Peer, Peers
@@ -69,6 +69,10 @@ class LinkEvents:
             self._pending.fail_all(fault, peer)
             self._service.cancel_all(peer)
             self._sending.give_up(peer, lambda: self._pending.error(fault))
+            if peer.path is not None and not is_gone:
+                # The peer may be sending on the remaining path and cannot tell that its responses are lost.
+                reason = f"the peer lost the link that it responded on ({self._name}); the request may have run"
+                self._outbox.push(peer, Goodbye(Fault("unreachable", reason, 0.1)), 0)
         else:
             self._alarm.set()
         if self._left is not None:

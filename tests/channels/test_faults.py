@@ -326,3 +326,24 @@ async def soak(mesh: Mesh, rng: random.Random, rounds: int) -> None:
     assert acknowledged == set(range(rounds * 20)) == {n for life in lives for n in life}
     for life_ in lives:
         assert life_ == sorted(set(life_))
+
+
+async def test_request_fails_when_the_peer_loses_the_other_link_that_it_responds_on(memory: Mesh) -> None:
+    started = asyncio.Event()
+
+    async def hang(_: Incoming) -> bytes:
+        started.set()
+        return await asyncio.Future()
+
+    a, b = await memory.open("a"), await memory.open("b", hang)
+    client, server = a["inference"].peers, b["inference"].peers
+    client.open(client.get("b"), time.monotonic())
+    server.open(server.get("a"), time.monotonic())
+    await until(lambda: len(client.get("b").paths) == len(server.get("a").paths) == 2, "two links")
+    stale = server.get("a").path
+    client.get("b").path = next(path for path in client.get("b").paths if path is not stale.link.path)
+    response = asyncio.ensure_future(a["inference"].request("b", "hang", b"", timeout_s=60))
+    await started.wait()
+    memory.network.wires[b["inference"].address].lose(stale)  # cancels the handler
+    with pytest.raises(Unreachable):
+        await response
