@@ -324,6 +324,8 @@ class Runner:
 
     def _run_sync(self, running: _Running, task: Task) -> None:
         """Build the program if needed, run it and score the result. Runs in a thread."""
+        if running.dropped:
+            return  # timed out or cancelled before a thread took it, when there was nothing to interrupt
         name_thread(running.job)
         try:
             self._build_and_run(running, task)
@@ -333,8 +335,6 @@ class Runner:
             running.outcome = Done(running.job, TaskReply(error=describe(error), worker=self._name))
 
     def _build_and_run(self, running: _Running, task: Task) -> None:
-        if running.dropped:
-            return  # timed out or cancelled before a thread took it, when there was nothing to interrupt
         program = running.program
         if program is None:
             try:
