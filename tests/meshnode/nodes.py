@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import meshnode
-from tests.waiting import NotYet, until
+from tests.waiting import NotYet, have_voters, until
 
 PATIENCE_S = 80.0
 
@@ -19,8 +19,8 @@ class NobodyLeads(NotYet):
 
 
 async def sees_voters(node: meshnode.Node, count: int) -> None:
-    """Wait until a node knows of `count` voters."""
-    await until(lambda: len(node.status()["voters"]) == count, f"{count} voters at {node.name}")
+    """Wait until a node knows of a leader and `count` voters, and the change to them is complete."""
+    await until(lambda: have_voters([node.status()], count), f"{count} voters at {node.name}")
 
 
 async def crash(*nodes: meshnode.Node) -> None:

@@ -19,7 +19,7 @@ from meshnode.state.replication import replica as replica_module
 from meshnode.state.replication import service
 from meshnode.state.replication.messages import Propose, RaftAdminRequest
 from meshnode.state.replication.replica import Replica
-from tests.meshnode.nodes import PATIENCE_S, Nodes, sees_voters, writing
+from tests.meshnode.nodes import PATIENCE_S, Nodes, crash, sees_voters, writing
 from tests.waiting import until
 
 
@@ -120,8 +120,7 @@ async def test_write_without_a_quorum_times_out_with_its_outcome(nodes: Nodes) -
     await nodes["n1"].variables.register("t", int, 0)
     survivor = (await nodes.rest())[0]
     await survivor.variables.set("t", 1)
-    for name in [name for name in nodes.running if name != survivor.name]:
-        await nodes.crash(name)
+    await crash(*(node for node in nodes.running.values() if node is not survivor))  # together, so it wins no election
     loop = asyncio.get_running_loop()
     await until(lambda: survivor.status()["leader"] is None, "the survivor to notice")
     began = loop.time()
@@ -219,6 +218,7 @@ async def test_large_values_are_compacted_long_before_many_commands(
     for number in range(100, 400):
         await writer.set("t", f"{number}" * 2_000)
         assert log.bytes_after(log.base_index) < 600_000, "of 1.8 MB in all"
+        await until(lambda: replica._saving is None, "the snapshot")  # or the writes could outrun its thread
     assert list((tmp_path / "n1" / "raft" / "snapshots").iterdir())
 
 

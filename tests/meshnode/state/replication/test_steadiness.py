@@ -37,6 +37,7 @@ async def test_a_server_takes_the_votes_and_outlives_the_others(
         await until(lambda node=node: node.status()["voters"] == [server.node_id], "the server to vote alone")
         await until(lambda node=node: len(reasons(node)) == 7, "all members")
     await until(lambda: server.status()["leader"] == server.node_id, "the server to lead")
+    await sees_voters(server, 1)
     assert reasons(spot) == {
         **dict.fromkeys(("n1", "n2", "n3"), (False, "has no data directory, and server is steadier")),
         "job": (False, "is a batch job, and server is steadier"),
