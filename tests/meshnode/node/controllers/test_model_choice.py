@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ import meshnode
 from meshnode.core.config.models import checked
 from meshnode.errors import ConfigError, UnknownMethod
 from meshnode.models import model_groups
+from meshnode.node.controllers import model_bindings
 from meshnode.node.controllers.model_choice import ModelChoiceController, fact
 from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 from tests.meshnode.models.stub import RecordedRequest, Stub, completion, whole
@@ -116,14 +118,27 @@ class Served:
 async def test_a_slowed_model_loses_its_calls_within_twenty_and_gets_them_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model_groups, "EXPLORE_INTERVAL_S", 0.05)
     monkeypatch.setattr("meshnode.node.controllers.model_choice.MEASURE_S", 0.1)
-    async with Stub(completion("one")) as one, Stub(slow("two", 0.02)) as two, Served(one, two) as served:
+    # Only the models advance the clock, so that the load of this machine does not count as their latency.
+    now_s = 0.0
+    monkeypatch.setattr(model_groups, "monotonic", lambda: now_s)
+    monkeypatch.setattr(model_bindings, "time", SimpleNamespace(monotonic=lambda: now_s, time=lambda: now_s))
+
+    def taking(text: str, seconds: float) -> Any:
+        async def answer(request: RecordedRequest, write: Callable[[bytes], Awaitable[None]]) -> None:
+            nonlocal now_s
+            now_s += seconds
+            await completion(text)(request, write)
+
+        return answer
+
+    async with Stub(taking("one", 0.002)) as one, Stub(taking("two", 0.02)) as two, Served(one, two) as served:
         asked = [await served.ask() for _ in range(100)]
         assert asked.count("one") > 90, "the other is only tried"
         assert "two" in asked
-        one.answer_by(slow("one", 0.3))
+        one.answer_by(taking("one", 0.3))
         asked = [await served.ask() for _ in range(20)]
         assert asked[10:].count("one") <= 1, "but for one that finds out whether it is slow still"
-        one.answer_by(completion("one"))
+        one.answer_by(taking("one", 0.002))
         async with asyncio.timeout(30):
             while [await served.ask() for _ in range(10)].count("one") < 9:
                 pass

@@ -9,7 +9,7 @@ import httpx
 
 import meshnode
 from meshnode.node.controllers.worker_count import BUSY, THREADS, WAITING
-from tests.waiting import until
+from tests.waiting import TURNS_S, until
 
 
 class Page:
@@ -27,15 +27,16 @@ class Page:
 
     async def _ask(self, method: str, **more: Any) -> Any:
         headers = {"authorization": f"Bearer {self._node.token}"}
-        async with httpx.AsyncClient(headers=headers) as client:
+        async with httpx.AsyncClient(headers=headers, timeout=TURNS_S) as client:
             return (await client.request(method, f"http://{self._node.ready['http']}/advice", **more)).json()
 
 
-def crowd(node: meshnode.Node, busy: int, later_s: float = 0.0) -> None:
+def crowd(node: meshnode.Node, busy: int) -> None:
     """Step the controllers twice with the given task count."""
-    controllers = node._parts.controllers
+    engine = node._parts.controllers.engine
+    now_s = engine._stepped_at or time.time()
     for seconds in (0.0, 5.0):
-        controllers.engine.step({BUSY: busy, THREADS: 2, WAITING: busy - 2}, time.time() + later_s + seconds)
+        engine.step({BUSY: busy, THREADS: 2, WAITING: busy - 2}, now_s + seconds)
 
 
 def processes(node: meshnode.Node) -> int:
@@ -57,7 +58,7 @@ async def test_workers_scale_up_and_undo_scales_down(node: meshnode.Node) -> Non
     assert (undone["node"], undone["state"], undone["outcome"]) == ("node-1", "undone", "undone by an operator")
     await until(lambda: processes(node) == 1)
     assert node.mesh.me.slots == 2
-    async with httpx.AsyncClient() as client:
+    async with httpx.AsyncClient(timeout=TURNS_S) as client:
         metrics = (await client.get(f"http://{node.ready['http']}/metrics")).text
     assert 'meshnode_controller_decisions_total{kind="workers",state="undone"} 1.0' in metrics
 
