@@ -50,6 +50,9 @@ if "MESHNODE_RUNS" not in os.environ:
     os.environ["MESHNODE_RUNS"] = f"sqlite:///{_kept.name}/runs.db"
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", tempfile.gettempdir())
     os.environ["TMPDIR"] = tempfile.tempdir = _kept.name
+elif "PYTEST_XDIST_WORKER" in os.environ:  # or a test would find the runs, and wait for the locks, of other workers
+    _kept = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
+    os.environ["MESHNODE_RUNS"] = f"sqlite:///{_kept.name}/runs.db"
 
 # Configure logging as an embedding program would. Otherwise the first test to capture structlog records without a node
 # would install structlog's defaults, and later records would not reach `caplog`.

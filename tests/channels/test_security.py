@@ -19,6 +19,7 @@ from channels.transport import CHANNEL_NAMES
 from channels.zeromq import open_channels
 from channels.zmq_wire import Announcement
 from tests.channels.conftest import Mesh
+from tests.relay import TcpRelay
 from tests.waiting import until
 
 
@@ -80,7 +81,7 @@ async def test_unknown_key_is_rejected(zeromq: Mesh) -> None:
     with pytest.raises(Unreachable):
         await b["inference"].request("a", "echo", b"", timeout_s=20)
     assert a["inference"].statistics()["received"] == 0
-    assert a["inference"].statistics()["dropped"]["handshake"] > 0
+    await until(lambda: a["inference"].statistics()["dropped"].get("handshake"))  # reported by its own monitor
 
 
 async def test_a_routing_id_that_belongs_to_another_key_is_refused(zeromq: Mesh) -> None:
@@ -156,29 +157,13 @@ async def test_traffic_is_encrypted(zeromq: Mesh) -> None:
     """A listener between the two sees neither command nor body."""
     keys = Keys()
     a, b = await two(zeromq, keys, lambda: keys.make("b"))
-    seen = bytearray()
-    host, port = b.addresses["inference"].removeprefix("tcp://").split(":")
-
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        far_reader, far_writer = await asyncio.open_connection(host, int(port))
-
-        async def pipe(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-            while data := await source.read(65536):
-                seen.extend(data)
-                target.write(data)
-            target.close()
-
-        await asyncio.gather(pipe(reader, far_writer), pipe(far_reader, writer))
-
-    server = await asyncio.start_server(relay, "127.0.0.1", 0)
-    a.set_peer("b", {"inference": f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"}, keys.pairs["b"][0])
-    assert await a["inference"].request("b", "a-command", b"a-body-in-the-clear", timeout_s=20)
+    async with TcpRelay(b.addresses["inference"]) as relay:
+        seen = relay.recorded = bytearray()
+        a.set_peer("b", {"inference": relay.address}, keys.pairs["b"][0])
+        assert await a["inference"].request("b", "a-command", b"a-body-in-the-clear", timeout_s=20)
     assert len(seen) > 200
     assert b"a-command" not in seen
     assert b"a-body-in-the-clear" not in seen
-    await asyncio.gather(a.close(), b.close())
-    server.close()
-    await server.wait_closed()
 
 
 def test_libzmq_was_built_with_curve() -> None:

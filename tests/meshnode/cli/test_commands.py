@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import socket
 import sys
 from pathlib import Path
 
@@ -167,8 +166,7 @@ async def test_without_a_node_the_error_says_how_to_start_one(meshnode: CommandL
 
 
 async def test_a_node_that_does_not_answer_is_named(meshnode: CommandLine) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    port = free_base()
     outcome = await meshnode.run("status", "--node", f"127.0.0.1:{port}")
     assert (outcome.code, outcome.error) == (
         1,
@@ -262,7 +260,7 @@ async def test_ctrl_c_cancels_the_evaluation_at_the_node(meshnode: CommandLine, 
 
 async def test_a_node_crash_during_evaluation_is_reported(meshnode: CommandLine, tmp_path: Path) -> None:
     async def die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
+        await reader.readuntil(b"\r\n0\r\n\r\n")  # the last chunk: closing with unread input would send a reset
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n10\r\n" + b'{"progress":nul')
         await writer.drain()
         writer.transport.abort()

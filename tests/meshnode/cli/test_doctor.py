@@ -202,7 +202,7 @@ async def test_clock_skew_is_reported(meshnode: CommandLine) -> None:
     finally:
         transport.close()
     assert (code, checks["clock"]["ok"]) == (1, False)
-    assert checks["clock"]["found"].startswith("120")
+    assert float(checks["clock"]["found"].split()[0]) == pytest.approx(120, abs=1)  # less exact if the probe is slow
     assert "behind" in checks["clock"]["found"]
     assert "NTP" in checks["clock"]["advice"]
 

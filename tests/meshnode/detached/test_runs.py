@@ -53,8 +53,11 @@ class Lab:
 
     async def start(self, *names: str, store: str = "", **settings: Any) -> meshnode.Node:
         for name in names:
-            node = await self.nodes.start(name, app=self.app, workers=1, **settings)
-            node.detached.store.url = f"sqlite:///{self.folder / (store or name)}.db"
+            url = f"sqlite:///{self.folder / (store or name)}.db"
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setenv("MESHNODE_RUNS", url)  # the node may open its store as it starts
+                node = await self.nodes.start(name, app=self.app, workers=1, **settings)
+            node.detached.store.url = url
         if len(names) >= 3:
             for name in names:
                 await sees_voters(self.nodes[name], 3)

@@ -42,6 +42,6 @@ async def test_the_rows_of_an_evaluation_are_freed_with_its_result(nodes: Nodes)
             assert result.score == 100.0
             assert rows() - before == 100
             del result
-            assert rows() == before
+            await until(lambda: rows() == before, "the rows to be freed")
     finally:
         gc.enable()

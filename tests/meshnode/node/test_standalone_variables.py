@@ -46,27 +46,30 @@ def test_memory_backends_are_shared_only_by_name() -> None:
 
 
 def test_no_thread_leaks() -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())  # some are left by earlier tests, and may end at any time
     with meshnode.variables_at():
-        assert threading.active_count() == before + 1
-    assert threading.active_count() == before
+        assert len(set(threading.enumerate()) - before) == 1
+    assert set(threading.enumerate()) <= before
     with pytest.raises(meshnode.ConfigError), meshnode.variables_at("nowhere:"):
         pass
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
 
 
 SCRIPT = """
-import time, meshnode
+import threading, meshnode
 from meshnode.state.backends.memory import MemoryLog
+
+called = threading.Event()
 
 def broken(self, *_):
     password = "hush" + "hush"  # as redis-py has it in its frames
+    called.set()
     raise RuntimeError("a defect")
 
 MemoryLog.wait = broken
 with meshnode.variables_at("memory:") as variables:
     variables.register("n", int, 0)
-    time.sleep(0.1)
+    called.wait()
 """
 
 

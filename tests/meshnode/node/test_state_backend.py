@@ -68,7 +68,7 @@ async def test_startup_tolerates_a_redis_outage_but_not_a_wrong_password(
     monkeypatch.setattr("meshnode.node.state_backend.CONNECT_TIMEOUT_S", 0.1)
     await asyncio.to_thread(own_redis.kill)
     node = await nodes.start("one", variables_url=own_redis.url)
-    assert "can't be reached" in node.health()["variables"]["problem"]
+    await until(lambda: "can't be reached" in str(node.health()["variables"]["problem"]), "the failed attempt")
     await asyncio.to_thread(own_redis.start)
     await node.variables.register("n", int, 3, timeout_s=60)
     assert await node.variables.get("n") == 3

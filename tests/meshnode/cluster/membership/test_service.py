@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from typing import Any
 
 import msgspec
@@ -372,11 +373,12 @@ async def test_changes_are_published_in_order() -> None:
 
 
 async def test_round_trips_of_probes_are_measured() -> None:
+    began = time.monotonic()
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         other = await mesh.start("b", seed)
         await until(lambda: other.node_id in seed.membership.round_trips())
-        assert 0 < seed.membership.round_trips()[other.node_id] < 1
+        assert 0 < seed.membership.round_trips()[other.node_id] < time.monotonic() - began + 0.001
 
 
 def test_a_record_is_refused_above_its_cap() -> None:

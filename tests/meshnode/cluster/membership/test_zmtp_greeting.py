@@ -9,7 +9,8 @@ from meshnode.cluster.membership.zmtp_greeting import mechanism_at
 
 
 @pytest.mark.parametrize("mechanism", ["NULL", "CURVE"])
-async def test_greeting_reveals_the_mechanism(mechanism):
+async def test_greeting_reveals_the_mechanism(mechanism, monkeypatch):
+    monkeypatch.setattr("meshnode.cluster.membership.zmtp_greeting._TIMEOUT_S", 60.0)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as listener:
         if mechanism == "CURVE":
             listener.curve_publickey, listener.curve_secretkey = zmq.curve_keypair()

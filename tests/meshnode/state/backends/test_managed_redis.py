@@ -3,6 +3,7 @@
 import pytest
 
 import meshnode
+from tests.meshnode.state.backends.opening import open_until_it_fails_with
 from tests.ports import free_base
 from tests.redis_server import RedisServer, need_redis
 
@@ -42,6 +43,4 @@ async def test_variables_work_without_admin_commands(start_redis, options):
 @pytest.mark.parametrize("removed", [["ROLE"], ADMIN])
 async def test_a_replica_is_detected_without_role(start_redis, removed):
     replica = start_redis(*without(*removed), "--replicaof", "127.0.0.1", str(free_base()))
-    with pytest.raises(meshnode.NoLeader, match="it is a replica"):
-        async with meshnode.variables_at(replica.url, timeout_s=2.0):
-            pass
+    assert isinstance(await open_until_it_fails_with(replica.url, "it is a replica"), meshnode.NoLeader)

@@ -19,6 +19,7 @@ from meshnode.node.standalone_variables import open_backend
 from meshnode.state.backends import log_backed_state as states
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.variables import Variables
+from tests.meshnode.state.backends.opening import open_until_it_fails_with
 from tests.redis_server import RedisServer
 from tests.relay import TcpRelay
 from tests.simulation.raft.checker import Operation, is_linearizable
@@ -207,9 +208,7 @@ async def test_a_replica_is_refused_until_it_is_the_primary(
         former = await connect(own_redis.url)
         await former.register("n", int, 0)
         await former.set("n", 7)
-        with pytest.raises(meshnode.NoLeader, match=says):
-            async with meshnode.variables_at(replica.url, timeout_s=0.5):
-                pass
+        assert isinstance(await open_until_it_fails_with(replica.url, says), meshnode.NoLeader)
         async with client.Redis.from_url(own_redis.url) as old, client.Redis.from_url(replica.url) as new:
             await old.set("written", 1)  # WAIT covers writes up to this connection's last one
             assert await old.wait(1, 30_000) == 1

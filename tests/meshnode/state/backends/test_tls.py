@@ -9,6 +9,7 @@ import pytest
 
 import meshnode
 from tests.certificates import write_certificate
+from tests.meshnode.state.backends.opening import open_until_it_fails_with
 from tests.ports import free_base
 from tests.redis_server import RedisServer, need_redis
 
@@ -53,6 +54,4 @@ async def test_variables_work_over_tls(address: str, certificate: tuple[Path, Pa
     ],
 )
 async def test_tls_errors_are_reported(address: str, certificate: tuple[Path, Path], url: str, said: str) -> None:
-    with pytest.raises(meshnode.MeshError, match=said):
-        async with meshnode.variables_at(url.format(address, address.partition(":")[2], certificate[0]), timeout_s=2):
-            pass
+    await open_until_it_fails_with(url.format(address, address.partition(":")[2], certificate[0]), said)

@@ -155,7 +155,7 @@ def test_a_torn_write_that_lost_any_of_its_sectors_is_cut(three: Three) -> None:
 
 
 def test_trailing_garbage_is_truncated_and_reported(three: Three) -> None:
-    recovered = three.reopen(three.whole + os.urandom(100))
+    recovered = three.reopen(three.whole + random.Random(1).randbytes(100))
     assert indexes(recovered) == [1, 2, 3, 4, 5, 6]
     assert recovered.torn is not None
     assert (recovered.torn.offset, recovered.torn.bytes_cut) == (three.ends[-1], 100)

@@ -15,6 +15,7 @@ import pytest
 from meshnode.state.wal.disk import OsDisk
 from meshnode.state.wal.errors import StorageError
 from meshnode.state.wal.log import open_log
+from tests.waiting import until
 
 
 async def test_entries_appended_while_the_log_closes_are_written(tmp_path: Path) -> None:
@@ -70,14 +71,14 @@ def test_double_close_spares_a_reused_descriptor(tmp_path: Path) -> None:
 
 
 async def test_a_closed_log_leaves_no_descriptor_open(tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/proc/self/fd"))  # garbage collection may close some of earlier tests
     for term in range(3):
         log, _ = open_log(tmp_path, "mesh", "node")
         for _ in range(3):
             log.append([(log.next_index, term, 0, b"x")])
             await log.sync()
         await log.close()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/proc/self/fd")) <= before
 
 
 @pytest.fixture
@@ -116,10 +117,9 @@ async def test_a_frozen_file_system_does_not_hold_the_loop(small_disk: Path) -> 
     with frozen(small_disk) as rescue:
         log.append([(log.next_index, 1, 0, b"x")])
         synced = log.sync()
-        done, _ = await asyncio.wait([synced], timeout=0.05)
-        assert not done
+        await until(lambda: log.sync_age_s() > 0.04, "the write to hang")
+        assert not synced.done()
         assert rescue.poll() is None
-        assert log.sync_age_s() > 0.04
     await synced
     await log.close()
 
