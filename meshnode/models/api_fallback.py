@@ -20,11 +20,10 @@ from meshnode.models.translation.reasoning import without_foreign_reasoning
 from meshnode.models.translation.responses_tools import ResponsesTools
 from meshnode.models.translation.standard_chat import adapt_to_rejection, to_standard_chat, with_completion_tokens
 from meshnode.models.translation.stream import TranslationFilter, Translator
-from meshnode.models.upstream_errors import error_of
+from meshnode.models.upstream_errors import NO_SUCH_PATH, error_of
 
 IGNORED_TOOLS = "x-meshnode-ignored-tools"
 _FORMAT_HEADERS = ("anthropic-", "openai-")  # specific to the client's API format
-_NO_SUCH_PATH = frozenset({404, 405, 501})
 
 
 class _Converters(NamedTuple):
@@ -66,7 +65,7 @@ def backend_of(provider: Provider) -> Backend:
             return await via_chat(call)
         body = without_foreign_reasoning(form, call.body, signed_only=extended_chat)
         answer = await send(call if body is call.body else msgspec.structs.replace(call, body=body))
-        if form in known or answer.status not in _NO_SUCH_PATH:
+        if form in known or answer.status not in NO_SUCH_PATH:
             if answer.status < 400:
                 known.add(form)
             return answer

@@ -112,7 +112,7 @@ class ModelDispatcher:
             return chosen
 
         def pause(pause_s: float) -> Awaitable[None]:
-            return self.waits.pause(call.model, tried[-1].refusal, pause_s)
+            return self.waits.pause(call.model, tried[-1].last_failure, pause_s)
 
         tried: deque[_NamedEndpoint] = deque(maxlen=1)
         answer, _ = await request_with_retry(call, choose, self.retry_policy, pause)
@@ -124,28 +124,28 @@ class ModelDispatcher:
 
 
 class _NamedEndpoint:
-    """Labels an endpoint's responses and errors with its name. refusal: the last failure, shown during backoff."""
+    """Labels an endpoint's responses and errors with its name. last_failure: shown during backoff."""
 
-    __slots__ = ("_send", "endpoint", "refusal", "target")
+    __slots__ = ("_send", "endpoint", "last_failure", "target")
 
     def __init__(self, target: RoutableEndpoint, send: Backend, endpoint: str) -> None:
         self.target = target
         self._send = send
         self.endpoint = endpoint
-        self.refusal = ""
+        self.last_failure = ""
 
     async def answer(self, call: Call) -> Answer:
         """Send the request to the endpoint."""
         try:
             answer = await self._send(call)
         except MeshError as error:
-            self.refusal = format_wait_reason(self.endpoint, str(error))
+            self.last_failure = format_wait_reason(self.endpoint, str(error))
             error.args = (f"{self.endpoint}: {error}",)
             raise
         if answer.status >= 400:
-            does = "refuses calls" if is_busy(answer.status) else "fails"
-            self.refusal = format_wait_reason(
-                self.endpoint, f"{SERVER} {does} ({summarize_error(answer.status, answer.body or b'')})"
+            problem = "refuses calls" if is_busy(answer.status) else "fails"
+            self.last_failure = format_wait_reason(
+                self.endpoint, f"{SERVER} {problem} ({summarize_error(answer.status, answer.body or b'')})"
             )
         answer.endpoint = answer.endpoint or self.endpoint  # a model group has already set the endpoint it chose
         return answer

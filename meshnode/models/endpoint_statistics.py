@@ -68,14 +68,14 @@ class EndpointStatistics:
         self.in_flight += 1
         self.changed()
 
-    def ended(self, started_at: float, *, well: bool | None, usage: Usage | None = None) -> None:
-        """Record the end of a request. `well` is None if it ended without a response or a server fault."""
+    def ended(self, started_at: float, *, succeeded: bool | None, usage: Usage | None = None) -> None:
+        """Record the end of a request. `succeeded` is None if it ended without a response or a server fault."""
         self.in_flight -= 1
         if not self.in_flight and self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
-        if well is not None:
-            self.answered += well
-            self.failed += not well
+        if succeeded is not None:
+            self.answered += succeeded
+            self.failed += not succeeded
         if usage is not None and usage.completion > 1 and (took_s := monotonic() - started_at) > 0:
             before = self.tokens_s if started_at < self._tokens_at + _STALE_S else 0.0
             self.tokens_s, self._tokens_at = smoothed(before, usage.completion / took_s), started_at + took_s
@@ -91,13 +91,15 @@ def with_statistics(backend: Backend, statistics: EndpointStatistics) -> Backend
         try:
             answer = await backend(call)
         except BaseException as error:
-            statistics.ended(started_at, well=False if is_fault(call, error) else None)
+            statistics.ended(started_at, succeeded=False if is_fault(call, error) else None)
             raise
         if answer.body is None:
             statistics.first_token(monotonic() - started_at)
         statistics.record_status(answer.status)
-        well = answer.status < 500 and answer.status not in _UNSERVED and not is_busy(answer.status)
-        answer.when_read(lambda error, usage: statistics.ended(started_at, well=well and error is None, usage=usage))
+        succeeded = answer.status < 500 and answer.status not in _UNSERVED and not is_busy(answer.status)
+        answer.when_read(
+            lambda error, usage: statistics.ended(started_at, succeeded=succeeded and error is None, usage=usage)
+        )
         return answer
 
     return answer_measured

@@ -31,7 +31,7 @@ MAX_PROBE_DELAY_S = 30.0  # also the time after which a server without a health 
 class Endpoint:
     """A model offered by this node. Raises ConfigError for invalid settings; does not contact the server.
 
-    guard: middleware to insert between the throttle and the provider, given that throttle.
+    limits: middleware to insert between the throttle and the provider, given that throttle.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Endpoint:
         settings: ModelSettings,
         node_id: str,
         changed: Callable[[], None],
-        guard: Callable[[Throttle], BackendMiddleware] | None = None,
+        limits: Callable[[Throttle], BackendMiddleware] | None = None,
     ) -> None:
         self.name = name
         self.node_id = node_id
@@ -51,7 +51,7 @@ class Endpoint:
             self._provider = provider_of(settings, self._key)
         except ConfigError as error:
             raise ConfigError(f"models.{name}: {error}") from None
-        self.figures = EndpointStatistics(changed)
+        self.statistics = EndpointStatistics(changed)
         self._price = price_of(name, settings)
         self._throttle = Throttle(settings.parallel)
         self._breaker = Breaker(opened=self._failed)
@@ -68,11 +68,11 @@ class Endpoint:
             total_s=settings.timeout_s,
         )
         self._unmetered = with_throttle(limited, Throttle(settings.parallel))
-        if guard is not None:
-            limited = billable_only(guard(self._throttle))(limited)
+        if limits is not None:
+            limited = billable_only(limits(self._throttle))(limited)
         limited = self._with_latency_reports(limited)
         self._backend = with_statistics(
-            with_breaker(with_throttle(limited, self._throttle), self._breaker), self.figures
+            with_breaker(with_throttle(limited, self._throttle), self._breaker), self.statistics
         )
 
     def _with_latency_reports(self, backend: Backend) -> Backend:
@@ -102,7 +102,7 @@ class Endpoint:
     @parallel.setter
     def parallel(self, calls: int) -> None:
         self._throttle.resize(calls)
-        self.figures.changed()
+        self.statistics.changed()
 
     @property
     def waiting(self) -> int:
@@ -128,23 +128,23 @@ class Endpoint:
     @property
     def state(self) -> OfferState:
         """The server's health, as advertised."""
-        if self._breaker.is_open or self.figures.is_key_rejected:
+        if self._breaker.is_open or self.statistics.is_key_rejected:
             return "failing"
         return "busy" if self._throttle.is_paused else "ok"
 
     @property
     def is_free(self) -> bool:
         """Whether the endpoint is healthy and has a free slot."""
-        return self.figures.in_flight < int(self._throttle.allowed) and self.state == "ok"
+        return self.statistics.in_flight < int(self._throttle.allowed) and self.state == "ok"
 
     def try_again(self) -> bool:
         """Clear the cooldown, circuit breaker and key rejection. Return whether any was active."""
-        found = self._throttle.clear_cooldown(), self._breaker.reset(), self.figures.clear_key_rejection()
+        found = self._throttle.clear_cooldown(), self._breaker.reset(), self.statistics.clear_key_rejection()
         return any(found)
 
     def offer(self) -> Offer:
         """Return a fresh advertisement for this endpoint."""
-        stats = self.figures
+        stats = self.statistics
         self._version = next_version(self._version)
         return Offer(
             self.name,
@@ -169,7 +169,7 @@ class Endpoint:
 
     def _failed(self) -> None:
         """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
-        self.figures.changed()
+        self.statistics.changed()
         if self._probe_task is None or self._probe_task.done():
             self._probe_task = asyncio.get_running_loop().create_task(self._probe())
 
@@ -181,12 +181,12 @@ class Endpoint:
             pause_s = backoff_delay(pause_s, MAX_PROBE_DELAY_S)
             if checkable is None or await checkable.is_there():
                 self._breaker.half_open()
-                self.figures.changed()
+                self.statistics.changed()
 
     async def retire(self) -> None:
         """Wait for in-flight requests, then close the endpoint."""
         try:
-            await self.figures.idle()
+            await self.statistics.idle()
         finally:
             await self.aclose()
 

@@ -49,21 +49,21 @@ class GroupMemberStatistics:
         self.at = at
         self._in_flight.append(at)
 
-    def ended(self, began: float, at: float, *, well: bool | None, usd: float = 0.0) -> None:
-        """Record the end of a request. `well` is None if the outcome says nothing about the model."""
+    def ended(self, began: float, at: float, *, succeeded: bool | None, usd: float = 0.0) -> None:
+        """Record the end of a request. `succeeded` is None if the outcome says nothing about the model."""
         self._in_flight.remove(began)
-        if well is None:
+        if succeeded is None:
             return
         self.calls += 1
         is_old = began - self._sampled_at > EXPLORE_INTERVAL_S / 2
         self._sampled_at = max(self._sampled_at, began)
         weight = max(1 / self.calls, OLD_WEIGHT if is_old else WEIGHT)
         is_better = self.failed > DEGRADED_FAILURE_RATE or DEGRADED_SLOWDOWN * (at - began) < self.took_s
-        if well and ((is_old and is_better) or self.best_took_s == math.inf):
+        if succeeded and ((is_old and is_better) or self.best_took_s == math.inf):
             self.took_s, self.usd = at - began, usd  # the averages describe a past incident, or no response yet
             self.failed = 0.0 if is_old else self.failed
-        self.failed += weight * ((not well) - self.failed)
-        if well:
+        self.failed += weight * ((not succeeded) - self.failed)
+        if succeeded:
             self.took_s += weight * (at - began - self.took_s)
             self.usd += weight * (usd - self.usd)
             self.best_took_s = min(self.best_took_s, self.took_s)
@@ -107,7 +107,7 @@ class ModelGroup:
         self.name = name
         self.node_id = node_id
         self.settings = settings
-        self.figures = EndpointStatistics(changed)
+        self.statistics = EndpointStatistics(changed)
         self.preferred = settings.any_of[0]
         self.tries = False  # whether to explore other models, at some cost in time or money
         self.seen = {model: GroupMemberStatistics() for model in settings.any_of}
@@ -118,7 +118,7 @@ class ModelGroup:
         self._version = 0
         self._offers_of = offers_of
         self._issued = IssuedIds()
-        self._backend = with_statistics(self._answer, self.figures)
+        self._backend = with_statistics(self._answer, self.statistics)
 
     def answer(self, call: Call) -> Awaitable[Answer]:
         """Send a request to the group's models until one responds."""
@@ -157,15 +157,15 @@ class ModelGroup:
         try:
             answer = await self._ask(msgspec.structs.replace(call, model=model))
         except BaseException as error:
-            seen.ended(began, monotonic(), well=False if isinstance(error, MeshError) else None)
+            seen.ended(began, monotonic(), succeeded=False if isinstance(error, MeshError) else None)
             self._notify()
             raise
         is_callers_fault = 400 <= answer.status < 500 and not should_fail_over(answer.status)
-        well = None if is_callers_fault else answer.status < 400
+        succeeded = None if is_callers_fault else answer.status < 400
 
         def on_done(error: BaseException | None, usage: Usage | None) -> None:
             usd = self._price_of(model, usage) if usage is not None else 0.0
-            seen.ended(began, monotonic(), well=well and error is None, usd=usd)
+            seen.ended(began, monotonic(), succeeded=succeeded and error is None, usd=usd)
             self._notify()
 
         answer.when_read(on_done)
@@ -213,7 +213,7 @@ class ModelGroup:
 
     def offer(self) -> Offer:
         """Return a fresh advertisement for this group."""
-        stats = self.figures
+        stats = self.statistics
         self._version = next_version(self._version)
         members = [offer for model in self.settings.any_of for offer in self._offers_of(model)]
         return Offer(
@@ -236,7 +236,7 @@ class ModelGroup:
 
     async def retire(self) -> None:
         """Wait for in-flight requests after the group is removed."""
-        await self.figures.idle()
+        await self.statistics.idle()
 
     async def aclose(self) -> None:
         """Do nothing, since a group holds no resources."""

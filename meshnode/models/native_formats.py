@@ -10,9 +10,9 @@ from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.providers import Provider
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Backend, Call
+from meshnode.models.upstream_errors import NO_SUCH_PATH
 
 ESTIMATED = "x-meshnode-estimated"
-_NO_SUCH_PATH = frozenset({404, 405, 501})
 
 
 def with_native_formats(backend: Backend, provider: Provider) -> Backend:
@@ -37,7 +37,7 @@ async def _count_tokens(provider: Provider, call: Call) -> Answer:
     """Return the server's count, or a marked estimate if it cannot count."""
     if call.form in provider.forms:
         response = await provider.generate(call)
-        if response.status not in _NO_SUCH_PATH:
+        if response.status not in NO_SUCH_PATH:
             return response
     if not isinstance(object_of(call.body).get("messages"), list):
         raise InvalidInput("`messages` must be a list of messages")

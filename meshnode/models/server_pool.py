@@ -39,12 +39,12 @@ class ServerPool:
         self.node_id = node_id
         self.settings = settings
         self.servers = servers
-        self.figures = EndpointStatistics(changed)
+        self.statistics = EndpointStatistics(changed)
         self._by_url = {str(server.settings.base): server for server in servers}
         self._balancer = PrefixBalancer()
         self._failed: OrderedDict[int, set[str]] = OrderedDict()  # servers that failed a request, by its body's hash
         self._version = 0
-        self._backend = with_statistics(self._send, self.figures)
+        self._backend = with_statistics(self._send, self.statistics)
 
     def answer(self, call: Call) -> Awaitable[Answer]:
         """Send a request to one of the servers."""
@@ -108,7 +108,7 @@ class ServerPool:
 
     def offer(self) -> Offer:
         """Return a fresh advertisement for the servers together."""
-        offers, state, stats = [server.offer() for server in self.servers], self.state, self.figures
+        offers, state, stats = [server.offer() for server in self.servers], self.state, self.statistics
         self._version = next_version(self._version)
         return msgspec.structs.replace(
             offers[0],
@@ -134,7 +134,7 @@ class ServerPool:
     async def retire(self) -> None:
         """Wait for in-flight requests, then close the servers' endpoints."""
         try:
-            await self.figures.idle()
+            await self.statistics.idle()
         finally:
             await self.aclose()
 

@@ -247,7 +247,11 @@ class Models:
             wanted = {**await discovery.discover(discovery.DEFAULT_PORTS.values()), **wanted}
         before = dict(self._endpoints)
         limited = limits_of(self._config)
-        made = self._build_endpoints(wanted)  # build all endpoints before replacing any
+        made = self._build_endpoints(wanted)  # may raise, so it precedes every change
+        for name, settings in wanted.items():
+            account, rules = f"model {name}", configured_rules(settings)
+            if name in made or self.limits.lacks(account, rules):
+                self.limits.configure(account, rules, name in before)
         for account in limited.keys() | self._limited.keys():
             rules = limited.get(account, NONE)
             if rules != self._limited.get(account) or self.limits.lacks(account, rules):
@@ -280,8 +284,6 @@ class Models:
 
     def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, LocalEndpoint]:
         """Build endpoints for new or changed models."""
-        if not wanted:
-            return {}
         made: dict[str, LocalEndpoint] = {}
         for name, settings in wanted.items():
             endpoint: LocalEndpoint
@@ -297,13 +299,9 @@ class Models:
                     ServerPool(name, settings, self._node_id, self._changed.set, servers) if is_pool else servers[0]
                 )
             known = self._endpoints.get(name)
-            is_new = known is None or not known.has_same_settings(endpoint)
-            if is_new:
+            if known is None or not known.has_same_settings(endpoint):
                 made[name] = endpoint
                 warn_without_price(name, settings)
-            account, rules = f"model {name}", configured_rules(settings)
-            if is_new or self.limits.lacks(account, rules):
-                self.limits.configure(account, rules, known is not None)
         return made
 
     def _build_server(self, name: str, settings: ModelSettings) -> Endpoint:
@@ -411,7 +409,7 @@ class Models:
         try:
             async with asyncio.timeout(timeout_s):
                 for endpoint in self._endpoints.values():
-                    await endpoint.figures.idle()
+                    await endpoint.statistics.idle()
                 await self.limits.release_leases()
                 await self._spend_copies.push()
         except TimeoutError:
@@ -475,11 +473,11 @@ class Models:
         with self._track_request(peer):
             answer = await endpoint.answer(call)
             body = await answer.read()
-            return ResponsePart(body, answer.status, answer.headers, answer.usage, True, endpoint.figures.in_flight)
+            return ResponsePart(body, answer.status, answer.headers, answer.usage, True, endpoint.statistics.in_flight)
 
     async def _streamed(self, endpoint: LocalEndpoint, call: Call, peer: str) -> AsyncIterator[ResponsePart]:
         with self._track_request(peer):
-            parts = response_parts(await endpoint.answer(call), lambda: endpoint.figures.in_flight)
+            parts = response_parts(await endpoint.answer(call), lambda: endpoint.statistics.in_flight)
             try:
                 async for part in parts:
                     yield part

@@ -35,6 +35,7 @@ SHOULD_RETRY = "x-should-retry"
 RETRY_AFTER_MS = "retry-after-ms"
 TRIED_S = "x-meshnode-tried-s"  # time spent retrying, for local callers
 LONGEST_WAIT_S = 3600.0
+NO_SUCH_PATH = frozenset({404, 405, 501})  # statuses of a server that lacks an API format
 
 _FAULTS = (Category.UNREACHED, Category.FAILED, Category.PROGRAM)  # PROGRAM: an error in the server's code
 

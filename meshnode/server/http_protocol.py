@@ -219,8 +219,8 @@ class HttpServerProtocol(HttpToolsProtocol):
         if method == b"CONNECT":  # always counts as an upgrade
             self._reject("This server is not a proxy.")
             return
-        kept = [name + b": " + value for name, value in self.headers if name != b"upgrade"]
-        head = b"\r\n".join([method + b" " + self.url + b" HTTP/1.1", *kept, b"", b""])
+        headers = [name + b": " + value for name, value in self.headers if name != b"upgrade"]
+        head = b"\r\n".join([method + b" " + self.url + b" HTTP/1.1", *headers, b"", b""])
         self._parse_again(head + rest)
 
 

@@ -3,7 +3,7 @@
 middleware         reserves quota before each request and reports its usage
 service            admits or queues requests, and leases quota from the replicated ledger
 shares             this node's quota leases (no I/O), with their state in `leases`
-caller_lines       callers take turns while they wait for quota
+caller_queues      callers take turns while they wait for quota
 turns              fair ordering of long-waiting requests across nodes
 request_profile    the cost-related properties of a request
 token_estimator    expected token counts

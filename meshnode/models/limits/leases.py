@@ -41,7 +41,7 @@ class Charge:
         self.accounts = accounts
         self.tokens = tokens
         self.money = money
-        self.behind = 0  # requests of the same caller that wait for this one; see `caller_lines`
+        self.behind = 0  # requests of the same caller that wait for this one; see `caller_queues`
         self.entered: list[AccountLeases] | None = None
         self.budgets: list[BudgetLease | None] = []
         self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for

@@ -130,7 +130,7 @@ class _LimitedBackend:
         budgets, flow = [one for one in limited if one[1].money], flow_of(call)
         self._limits.check_size(admission.charge)
         try:
-            is_reserved = (self._server, flow) not in self._limits.lines and self._reserve(admission, budgets) is None
+            is_reserved = (self._server, flow) not in self._limits.queues and self._reserve(admission, budgets) is None
             if not (is_reserved and self._limits.try_enter(admission.charge)):
                 await self._wait(flow, admission, () if is_reserved else budgets)
         except BaseException:
@@ -145,7 +145,7 @@ class _LimitedBackend:
         """
         began_s, released = clock(), nullcontext() if self._throttle is None else self._throttle.released(flow)
         async with AsyncExitStack() as turn, released:
-            await turn.enter_async_context(self._limits.lines.turn((self._server, flow), admission.charge, WAIT_S))
+            await turn.enter_async_context(self._limits.queues.turn((self._server, flow), admission.charge, WAIT_S))
             while (account := self._reserve(admission, budgets)) is not None:
                 assert self._reservations is not None, "only a priced request can lack a slot"
                 try:

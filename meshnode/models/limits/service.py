@@ -24,7 +24,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Ove
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
-from meshnode.models.limits.caller_lines import CallerLines
+from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
@@ -71,7 +71,7 @@ class LimitService:
         self._mesh = mesh
         self._node_id = node_id
         self._checkpoint = checkpoint
-        self.lines = CallerLines()
+        self.queues = CallerQueues()
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None
         self._next_poll_s = -math.inf
@@ -291,7 +291,7 @@ class LimitService:
             epoch,
             self.ledger.rules,
             self.period,
-            kept=self._checkpoint,
+            checkpoints=self._checkpoint,
             before=spent,
             can_grant=self._can_grant,
         )

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate, takewhile
 from typing import Protocol
 
@@ -64,20 +64,20 @@ class CheckpointStore(Protocol):
 class Shares:
     """All leases of one node. rules: returns an account's limits. period: returns its current budget period.
 
-    The epoch (`life`) must exceed that of the node's earlier processes, unless it resumes the last one. In that case
-    `before` is the spending checkpointed in `kept`, by account and period. longest_call_s: maximum request duration.
+    The epoch must exceed that of the node's earlier processes, unless it resumes the last one. In that case
+    `before` is the spending in `checkpoints`, by account and period. longest_call_s: maximum request duration.
     can_grant: whether the ledger would grant (account, kind, amount), the given seconds after its latest entry.
     """
 
     def __init__(
         self,
         node: str,
-        life: int,
+        epoch: int,
         rules: Callable[[str], Rules | None],
         period: Callable[[str, Per], int],
         *,
         longest_call_s: float = 600.0,
-        kept: CheckpointStore | None = None,
+        checkpoints: CheckpointStore | None = None,
         before: Mapping[tuple[str, int], int] | None = None,
         can_grant: Callable[[str, Kind, int, float], bool] = lambda *_: True,
     ) -> None:
@@ -87,21 +87,17 @@ class Shares:
         self.due_s = math.inf  # when to call `next_take`
         self.longest_call_s = longest_call_s
         self._node = node
-        self._epoch = life
+        self._epoch = epoch
         self._rules = rules
         self._period = period
         self._shares: dict[str, AccountLeases] = {}
         self._serial = 0
         self._pending_take: Take | None = None
         self._last_take_s = -math.inf
-        self._checkpoints = kept
+        self._checkpoints = checkpoints
         for (account, number), spent in sorted((before or {}).items()):
             self._shares.setdefault(account, AccountLeases(account)).budget_for(number, spent)
             self.due_s = -math.inf  # release the unspent remainder immediately
-
-    def limited(self, accounts: Iterator[str] | Sequence[str]) -> list[str]:
-        """Return the accounts that have a limit."""
-        return [account for account in accounts if self._rules(account) is not None]
 
     def enter(self, now_s: float, charge: Charge) -> bool:
         """Admit a request and return True, or queue it behind others waiting for the same accounts."""
@@ -189,11 +185,11 @@ class Shares:
         self._last_take_s = now_s
         return self._pending_take
 
-    def overtake(self, life: int, serial: int) -> None:
+    def overtake(self, epoch: int, serial: int) -> None:
         """Advance past the ledger's newest epoch and serial for this node, so that the next Take is accepted."""
-        if life > self._epoch:
-            self._epoch = life + 1
-        elif life == self._epoch:
+        if epoch > self._epoch:
+            self._epoch = epoch + 1
+        elif epoch == self._epoch:
             self._serial = max(self._serial, serial + _SERIAL_JUMP)
 
     def end(self) -> None:

@@ -36,7 +36,7 @@ from meshnode.models.translation.stream import Translator
 #: Google's placeholder for a function call whose signature is unavailable, for example one by another model.
 NO_SIGNATURE = "skip_thought_signature_validator"
 _BEFORE_GEMINI_3 = re.compile(r"gemini-[12]\b|gemma")
-_TUNING = {
+_SAMPLING_FIELDS = {
     "temperature": "temperature",
     "top_p": "topP",
     "top_k": "topK",
@@ -132,7 +132,7 @@ def _data(url: str) -> dict[str, Any]:
 
 
 def _config(body: Mapping[str, Any], model: str) -> dict[str, Any]:
-    config = {there: body[here] for here, there in _TUNING.items() if body.get(here) is not None}
+    config = {there: body[here] for here, there in _SAMPLING_FIELDS.items() if body.get(here) is not None}
     if limit := body.get("max_completion_tokens") or body.get("max_tokens"):
         config["maxOutputTokens"] = limit
     if stop := body.get("stop"):
@@ -197,7 +197,11 @@ def to_chat(response: Mapping[str, Any], model: str, request: Mapping[str, Any])
         choices.append({"index": at, "message": message, "finish_reason": reason, "logprobs": _logprobs(candidate)})
     if not choices:
         raise generation_failed("it has no candidates")
-    head = {"id": response.get("responseId") or _identity(), "object": "chat.completion", "created": int(time.time())}
+    head = {
+        "id": response.get("responseId") or _new_call_id(),
+        "object": "chat.completion",
+        "created": int(time.time()),
+    }
     return {**head, "model": model, "choices": choices, "usage": usage(response.get("usageMetadata") or {})}
 
 
@@ -233,7 +237,7 @@ def _message(candidate: Mapping[str, Any], calls_before: int, request: Mapping[s
         elif function_call := part.get("functionCall"):
             if request.get("parallel_tool_calls") is False and (calls_before or "tool_calls" in message):
                 continue  # Gemini has no such option; the model can repeat the call on its next turn
-            call = tool_call(_identity(), function_call["name"], function_call.get("args") or {})
+            call = tool_call(_new_call_id(), function_call["name"], function_call.get("args") or {})
             if signature := part.get("thoughtSignature"):
                 call["extra_content"] = {"google": {"thought_signature": signature}}
                 recent_output.put(f"signature:{call['id']}", signature)
@@ -264,7 +268,7 @@ def _token(token: Mapping[str, Any]) -> dict[str, Any]:
     return {"token": text, "logprob": token.get("logProbability", 0.0), "bytes": list(text.encode())}
 
 
-def _identity() -> str:
+def _new_call_id() -> str:
     return f"call_{uuid.uuid4().hex[:24]}"
 
 

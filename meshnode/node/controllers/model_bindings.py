@@ -133,7 +133,7 @@ class ModelBindings:
             self._quality.pop(chooser.name)[1].cancel()
 
     def _of_endpoint(self, name: str, endpoint: Endpoint) -> dict[str, float]:
-        now, answered = time.monotonic(), endpoint.figures.answered
+        now, answered = time.monotonic(), endpoint.statistics.answered
         before, self._answered[name] = self._answered.get(name), (now, answered)
         if before is None or now <= before[0] or answered == before[1]:
             return {}

@@ -21,7 +21,7 @@ from meshnode.core.host.user_directories import state_dir
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import ConfigError
 
-log = structlog.get_logger("meshnode.door")
+log = structlog.get_logger("meshnode.gateway")
 
 REREAD_INTERVAL_S = 0.5
 

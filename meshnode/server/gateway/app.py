@@ -49,7 +49,7 @@ _NO_RETRY = (b"x-should-retry", b"false")
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 _EVENTS = (b"content-type", b"text/event-stream; charset=utf-8")
 
-log = structlog.get_logger("meshnode.door")
+log = structlog.get_logger("meshnode.gateway")
 
 
 class Offer(Protocol):

@@ -74,7 +74,7 @@ async def test_error_before_output_gets_an_error_status(
     response = await model.send(call)
     assert response.status == status
     assert json.loads(response.body)["error"]["message"] == "engine fault"
-    assert (model.endpoint.figures.failed, model.entries) == (1, {})
+    assert (model.endpoint.statistics.failed, model.entries) == (1, {})
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ async def test_failed_or_truncated_stream_raises(model: CachedEndpoint, form: Fo
     response = await model.send(request(form, stream=True))
     with pytest.raises(RemoteError):
         await response.read()
-    assert (model.endpoint.figures.failed, model.entries) == (1, {})
+    assert (model.endpoint.statistics.failed, model.entries) == (1, {})
 
 
 @pytest.mark.parametrize(

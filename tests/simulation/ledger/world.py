@@ -59,7 +59,7 @@ class Node:
             world.ledger.rules,
             lambda account, per: period_of(world.ledger, account, self.days.number(self.clock(), per)),
             longest_call_s=LONGEST_CALL_S,
-            kept=self.disk,
+            checkpoints=self.disk,
             before=dict(self.disk.held),
             can_grant=lambda account, kind, need, ahead_s: world.ledger.can_grant(
                 world.log_ms + int(ahead_s * 1000), account, kind, need

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
 from consensus.machines.ledger import NANO, NONE, Rules
+from meshnode.core.config.node import Config
+from meshnode.errors import ConfigError
 from meshnode.models.limits.accounts import format_limits
 from meshnode.models.limits.service import LimitService
+from meshnode.node import Node
 from tests.meshnode.models.test_mesh import mesh
 
 DAILY = Rules(requests=20, money=5 * NANO, per="day")
@@ -47,3 +51,14 @@ async def test_limit_that_changes_during_its_commit_is_not_lost(limits: LimitSer
     await asyncio.sleep(0)
     limits.configure("model m", Rules(requests=3), True)
     assert await request == [("model m", Rules(requests=3))]
+
+
+async def test_failed_reload_changes_no_limit(tmp_path: Path) -> None:
+    file, model = tmp_path / "models.toml", '[models.m]\nbase = "http://127.0.0.1:1/v1"\n'
+    file.write_text(f"{model}requests_per_minute = 20\n")
+    async with Node(Config(port=0, http=False, models_file=file, gossip_profile="local")) as node:
+        await node.mesh.state.synced()
+        file.write_text(f'{model}[models.broken]\napi = "unknown"\nbase = "http://127.0.0.1:1/v1"\n')
+        with pytest.raises(ConfigError, match="no such provider"):
+            await node.models.reload()
+        assert await node.models.limits.rules(["model m"]) == [("model m", Rules(requests=20))]

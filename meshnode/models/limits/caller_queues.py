@@ -13,7 +13,7 @@ from meshnode.errors import Overloaded
 from meshnode.models.limits.leases import Charge
 
 
-class _Line:
+class _Queue:
     __slots__ = ("head", "lock", "size")
 
     def __init__(self, head: Charge) -> None:
@@ -26,33 +26,33 @@ class _Line:
         self.head.behind = max(0, self.size - 1)
 
 
-class CallerLines:
+class CallerQueues:
     """A FIFO queue for each caller that has requests waiting for quota."""
 
     def __init__(self) -> None:
-        self._lines: dict[Hashable, _Line] = {}
+        self._queues: dict[Hashable, _Queue] = {}
 
     def __contains__(self, caller: Hashable) -> bool:
-        return caller in self._lines
+        return caller in self._queues
 
     @asynccontextmanager
     async def turn(self, caller: Hashable, charge: Charge, timeout_s: float) -> AsyncIterator[None]:
         """Wait behind the caller's earlier requests, and hold up its later ones. Raises Overloaded on timeout."""
-        line = self._lines.setdefault(caller, _Line(charge))
-        line.resize(1)
+        queue = self._queues.setdefault(caller, _Queue(charge))
+        queue.resize(1)
         try:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await line.lock.acquire()
+                    await queue.lock.acquire()
             except TimeoutError:
                 why = "earlier calls are waiting for a limit; `meshnode models limit` shows which"
                 raise Overloaded(f"no quota within {timeout_s:g} s: {why}", retry_after_s=10.0) from None
-            line.head, charge.behind = charge, line.size - 1
+            queue.head, charge.behind = charge, queue.size - 1
             try:
                 yield
             finally:
-                line.lock.release()
+                queue.lock.release()
         finally:
-            line.resize(-1)
-            if not line.size:
-                del self._lines[caller]
+            queue.resize(-1)
+            if not queue.size:
+                del self._queues[caller]
