@@ -16,6 +16,7 @@ async def test_the_next_leader_is_elected_without_waiting_out_the_timeout(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica, "Settings", partial(Settings, election_timeout_ticks=50_000))  # 1,000 s
+    monkeypatch.setattr("consensus.raft.election.RIVAL_TICKS", 50_000)  # or a stall could split the vote
     await nodes.start_voters(3)
     await nodes.crash((await nodes.elected()).name)
     await nodes.elected()
