@@ -7,11 +7,15 @@ import sys
 import threading
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.metadata import version
 
 import pytest
 
 from tests.e2e.conftest import Cluster
 from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
+
+#: DSPy 3.4 returns only a response's text, without its upstream model or the finish reason of a cached one.
+IS_TEXT_ONLY = version("dspy").startswith("3.4.")
 
 APP = """
 from pathlib import Path
@@ -58,7 +62,7 @@ from experiment import app, lm
 
 with meshnode.connect(sys.argv[1], app=app, key_file=sys.argv[2]) as mesh:
     dspy.configure(lm=lm())
-    devset = [dspy.Example(question=f"q{n}", answer="yes").with_inputs("question") for n in range(8)]
+    devset = [dspy.Example(question=f"{sys.argv[3]}{n}", answer="yes").with_inputs("question") for n in range(8)]
     metric = lambda example, prediction: dspy.Prediction(score=prediction.answer == "no", feedback="seen")
     print(mesh.Evaluate(devset=devset, metric=metric, name="notebook")(mesh.remote("qa")).score)
 """
@@ -140,7 +144,8 @@ def test_models_are_compared_without_caches_and_the_judge_keeps_its_own(mesh, pr
     assert "truncated" not in big
     assert big["conditions"]["models"]["big"] == [{"max_tokens": 10, "temperature": 0}]
     diff = mesh.meshnode("runs", "diff", f"{program}-small", f"{program}-big", "--node", "a").stdout
-    assert re.search(r"upstream of big +\(none\), then big-2026", diff)
+    has_upstream = re.search(r"upstream of big +\(none\), then big-2026", diff) is not None
+    assert has_upstream == (program == "plain" or not IS_TEXT_ONLY)
     assert re.search(r"which is +better\nexact test +p = 0.031", diff)
     assert "too terse" in mesh.meshnode("runs", "show", f"{program}-big", "--rows").stdout
 
@@ -165,7 +170,8 @@ def test_detached_variants_are_rescored_by_a_judge_on_the_mesh(mesh):
 
 
 def test_mesh_evaluate_stores_a_run(mesh):
-    command = [sys.executable, "-c", SCRIPT, mesh.nodes[0].seed, mesh.folder / "mesh.key"]
+    prefix = "uncached" if IS_TEXT_ONLY else "q"
+    command = [sys.executable, "-c", SCRIPT, mesh.nodes[0].seed, mesh.folder / "mesh.key", prefix]
     done = subprocess.run(command, env=mesh.environment, capture_output=True, text=True, timeout=200)
     assert done.stdout.endswith("100.0\n"), done.stderr
     run = mesh.json("runs", "show", "notebook", "--node", "a")
