@@ -161,6 +161,11 @@ class KeptRun:
         return percent(sum(one.score for one in scores), len(scores))
 
     @property
+    def best_trial(self) -> int:
+        """The number of an optimisation's best trial; 0 for other runs, and until it has ended."""
+        return int((self.run.summary or {}).get("best", 0))
+
+    @property
     def state(self) -> dict[str, Any] | None:
         """The evaluated program state, or an optimisation's best state. None means the initial state."""
         if (best := (self.run.summary or {}).get("state")) is not None:
@@ -182,7 +187,7 @@ class KeptRun:
         if self.run.kind == forward_rows.KIND or (self.run.kind != KIND and "examples" in summary):
             return dict(summary.get("conditions", {}))
         found = conditions.Conditions()
-        for row in self.every(SPAN * summary.get("best", 0)):
+        for row in self.every(SPAN * self.best_trial):
             with suppress(*UNDECODABLE):
                 found.add(to_row(row, 0, with_prediction=False).facts or ())
         return found.describe()
@@ -220,8 +225,9 @@ class KeptRun:
             yield from (to_stored_row(found[index], first) for index in page if index in found)
 
     def infrastructure_failures(self) -> set[int]:
-        """Return the indexes of the rows that failed because of a server or the network."""
-        return {row.index for row in self.rows(failed=True) if is_infrastructure_failure(row.error)}
+        """Return the indexes of the rows that failed because of a server or the network, in the best trial."""
+        failed = self.rows(failed=True, trial=self.best_trial)
+        return {row.index for row in failed if is_infrastructure_failure(row.error)}
 
     def predicted(self) -> Collection[str]:
         """Return the output field names of the first successful row; empty if all rows failed."""
@@ -262,7 +268,10 @@ class KeptRun:
         return load_trials(self._store, self.run_id) if self.run.kind == KIND else []
 
     def compare(self, later: KeptRun) -> Comparison:
-        """Compare a later run with this one, example by example. `apart` flags a different program or metric."""
+        """Compare a later run with this one, example by example. `apart` flags a different program or metric.
+
+        An optimisation is represented by its best trial, as in `score` and `state`.
+        """
         both = {
             "program": (self.program, later.program),
             "metric": (str(self.settings.get("metric", "")), str(later.settings.get("metric", ""))),
@@ -272,7 +281,7 @@ class KeptRun:
             apart["metric"] = (both["metric"][0] or "none", both["metric"][1] or "none")
         unscored = self.infrastructure_failures(), later.infrastructure_failures()
         return msgspec.structs.replace(
-            compare(self.scores(), later.scores(), unscored=unscored),
+            compare(self.scores(trial=self.best_trial), later.scores(trial=later.best_trial), unscored=unscored),
             apart=apart,
             conditions=conditions.differences(self.conditions, later.conditions),
             mixed=(self.mixed, later.mixed),

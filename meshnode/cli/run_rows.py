@@ -96,8 +96,8 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
             f"{found.infrastructure_failed} examples had infrastructure failures and were left out; {RETRY_HINT}"
         )
     if shown := found.changed[:most]:
-        old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
-        new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown])}
+        old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown], trial=before.best_trial)}
+        new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown], trial=after.best_trial)}
         print_table(
             ("#row", "#before", "#after", "input", "before", "after"),
             (

@@ -167,6 +167,7 @@ def _comparison(before: KeptRun, after: KeptRun) -> dict[str, Any]:
     return {
         **{name: getattr(found, name) for name in found.__struct_fields__ if name != "changed"},
         "runs": [_run_summary(before.run), _run_summary(after.run)],
+        "trials": [before.best_trial, after.best_trial],
         "changed": [_pair(pair) for pair in shown],
         "diff": before.diff(after),
     }

@@ -254,8 +254,9 @@ async function showComparison(before, after) {
   setText($("rows-count"), found.changed.length < found.better + found.worse ? `the ${found.changed.length} that changed most` : "");
   const pairOf = new Map(found.changed.map((pair) => [pair[0], pair]));
   const both = async (indexes, given = {}) => {
-    const at = (place) => indexes.map((index) => pairOf.get(index)[place]).join(",");
-    const [old, now] = await Promise.all([request(`/runs/${before}/rows`, { at: at(0), ...given }), request(`/runs/${after}/rows`, { at: at(1), ...given })]);
+    const at = (side) => indexes.map((index) => pairOf.get(index)[side]).join(",");
+    const load = (run, side) => request(`/runs/${run}/rows`, { at: at(side), trial: found.trials?.[side] ?? 0, ...given });
+    const [old, now] = await Promise.all([before, after].map(load));
     const later = new Map(now.map((row) => [row.index, row]));
     return old.map((row) => ({ ...row, later: later.get(pairOf.get(row.index)[1]) }));
   };
