@@ -62,9 +62,7 @@ class _Head:
 
 @dataclass(frozen=True)
 class CheckedDataset:
-    """The examples from all files. `total` is None for a one-pass source; `metric_mismatch` is a warning about the
-    metric.
-    """
+    """The examples from all files. total: None for a one-pass source. warning: why the metric may not suit them."""
 
     examples: Iterable[Mapping[str, Any]]
     total: int | None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -45,49 +45,43 @@ def check_detach(detach: bool, attached_only: Mapping[str, Any]) -> None:
 def submit_detached(
     program: str,
     examples: Iterable[Mapping[str, Any]],
-    options: dict[str, Any],
+    variants: Sequence[dict[str, Any]],
     *,
-    name: str | None,
     node: str | None,
     config: Config | None,
     as_json: bool,
-) -> dict[str, Any]:
-    """Submit a run, then print and return its status; see `submit`."""
-    status = submit(program, examples, {**options, "name": name}, node=node, config=config)
-    print_run_status(status, as_json=as_json)
-    if not as_json:
-        command = ["meshnode", "runs", "wait", status["run"], *_connection_flags(node, config)]
-        print_status(f"get the result with `{shlex.join(command)}`")
-    return status
+) -> list[str]:
+    """Submit one run per variant, print their statuses and return their ids.
 
-
-def submit(
-    program: str,
-    examples: Iterable[Mapping[str, Any]],
-    options: dict[str, Any],
-    *,
-    node: str | None,
-    config: Config | None,
-) -> dict[str, Any]:
-    """Submit a run and return its status. options: the first line of POST /detached-runs.
-
-    With `config`, this process joins the mesh as a client instead of using a node's HTTP API.
+    variants: each is the first line of POST /detached-runs. With `config`, this process joins the mesh as a client
+    instead of using a node's HTTP API.
     """
     from meshnode.cli.eval_run import request_chunks
     from meshnode.cli.http_client import post_lines
     from meshnode.evaluation.journal import user_at_host
 
-    options = {**options, "by": user_at_host()}
-    if config is None:
-        chunks = request_chunks({"program": program, **options}, examples)
-        [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
-    elif config.seeds:
-        status = _submit_as_client(program, examples, options, config)
-    else:
+    if config is not None and not config.seeds:
         raise click.BadParameter("needs a running node; leave out --app, or add --seed", param_hint="--detach")
-    if "warning" in status:
-        print_status(f"warning: {status['warning']}")
-    return status
+    statuses: list[dict[str, Any]] = []
+    try:
+        for variant in variants:
+            options = {**variant, "by": user_at_host()}
+            if config is None:
+                chunks = request_chunks({"program": program, **options}, examples)
+                [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
+            else:
+                status = _submit_as_client(program, examples, options, config)
+            statuses.append(status)
+            if "warning" in status:
+                print_status(f"warning: {status['warning']}")
+            if not as_json:
+                print_run_status(status, as_json=False)
+                command = ["meshnode", "runs", "wait", status["run"], *_connection_flags(node, config)]
+                print_status(f"get the result with `{shlex.join(command)}`")
+    finally:  # a rejected variant must not hide the runs that are already spending money
+        if as_json and statuses:
+            print_json({"runs": statuses} if len(variants) > 1 else statuses[0])
+    return [status["run"] for status in statuses]
 
 
 def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.http_client import post_lines
+from meshnode.cli.http_client import NodeTarget, post_lines
 from meshnode.cli.output import print_status
 from meshnode.errors import MeshError
 
@@ -21,15 +21,31 @@ Show = Callable[[dict[str, Any]], None]
 Examples = Iterable[Mapping[str, Any]]
 
 
-def evaluate_on_node(
-    program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, on_row: Show
+def run_evaluation(
+    program: str,
+    examples: Examples,
+    options: dict[str, Any],
+    on_row: Show,
+    *,
+    node: NodeTarget,
+    config: Config | None,
+    keep: bool | None,
+) -> dict[str, Any]:
+    """Evaluate on a temporary node if there is a `config`, or else on a running one. Return the summary."""
+    if config is not None:
+        return _evaluate_in_process(program, examples, options, config, keep, on_row)
+    return _evaluate_on_node(program, examples, options, node, keep, on_row)
+
+
+def _evaluate_on_node(
+    program: str, examples: Examples, options: dict[str, Any], node: NodeTarget, keep: bool | None, on_row: Show
 ) -> dict[str, Any]:
     """Evaluate on a running node, streaming the examples. For a stored run, "page" is its dashboard URL."""
     from meshnode.cli.resume_hint import with_resume_hint
-    from meshnode.core.host.node_registry import NO_NODE, find_any
+    from meshnode.core.host.node_registry import NO_NODE, LocalNode, find_any
 
     try:
-        target = find_any(node)
+        target = node if isinstance(node, LocalNode) else find_any(node)
     except MeshError as error:
         if NO_NODE in str(error):
             raise MeshError(f"{error}, or evaluate in this process with --app MODULE:ATTR") from None
@@ -54,7 +70,7 @@ def evaluate_on_node(
     raise AssertionError("the response stream must end with a result or an error")
 
 
-def evaluate_in_process(
+def _evaluate_in_process(
     program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, on_row: Show
 ) -> dict[str, Any]:
     """Evaluate on a temporary node, which joins the mesh as a client if there are seeds."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from itertools import product
 from math import fsum
@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from meshnode.cli.dataset_options import columns_option, data_argument, metrics_option
-from meshnode.cli.detached import check_detach, detach_options, submit, submit_detached
+from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.eval_variants import check_models, print_variants, variants_of
 from meshnode.cli.file_options import FILE
-from meshnode.cli.options import json_option, node_option
+from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import (
     print_json,
     print_json_object,
@@ -32,7 +32,6 @@ from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import EvalRowWriter
-    from meshnode.core.config.node import Config
     from meshnode.evaluation.stored_row import StoredRow
 
 SECONDS = click.FloatRange(0.001, 86_400)
@@ -88,14 +87,7 @@ EXIT_UNDER = 3
     help="Store the run durably until you prune it, or do not store it. By default, runs are stored and "
     "pruned automatically.",
 )
-@click.option(
-    "--budget-usd",
-    "--budget",
-    "budget",
-    metavar="USD",
-    type=float,
-    help="Stop once the run has spent this much on mesh models.",
-)
+@budget_option("--budget", "budget", description="Stop once the run has spent this much on mesh models.")
 @click.option("--resume", metavar="RUN", help="Resume a stored run, skipping completed examples.")
 @click.option("--retry-failed", is_flag=True, help="With --resume: also run the failed rows again.")
 @click.option("--wait-out-outages", is_flag=True, help="Wait for an unavailable model server instead of failing rows.")
@@ -145,7 +137,7 @@ def evaluate(
     """
     from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.eval_rows import EvalRowWriter
-    from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
+    from meshnode.cli.eval_run import run_evaluation
     from meshnode.cli.file_options import config_files
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.run_rows import print_warnings
@@ -177,18 +169,19 @@ def evaluate(
         check_models(models, node)
     reserve_stdout()
     if detach:
+        submissions = [given | variant for variant in variants.values()]
         with found.in_use():
-            _submit(program, found.examples, [given | one for one in variants.values()], node, config, as_json=as_json)
+            submit_detached(program, found.examples, submissions, node=node, config=config, as_json=as_json)
         return
     labelled: list[tuple[str, dict[str, Any]]] = []
     again = found.examples if found.total is not None else None
     with found.in_use(), ExitStack() as finally_print:
         for (label, variant), number in product(variants.items(), range(repeat)):
             with EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and is_single) as rows:
-                if config is not None:
-                    result = evaluate_in_process(program, found.examples, given | variant, config, keep, rows.take)
-                else:
-                    result = evaluate_on_node(program, found.examples, given | variant, node, keep, rows.take)
+                options = given | variant
+                result = run_evaluation(
+                    program, found.examples, options, rows.take, node=node, config=config, keep=keep
+                )
                 labelled.append((label, result))
                 if not is_single and (error := next((row.error for row in rows.worst() if row.error), None)):
                     example = f"{error.type}: {shorten(error.message, 200)}"
@@ -213,22 +206,6 @@ def evaluate(
         print_status("--budget had no effect: no mesh model was called, and other models are not counted")
     for label in variants:
         exit_by_score([result for own, result in labelled if own == label], fail_under)
-
-
-def _submit(
-    program: str,
-    examples: Iterable[Mapping[str, Any]],
-    variants: list[dict[str, Any]],
-    node: str | None,
-    config: Config | None,
-    *,
-    as_json: bool,
-) -> None:
-    if as_json and len(variants) > 1:
-        print_json({"runs": [submit(program, examples, options, node=node, config=config) for options in variants]})
-        return
-    for options in variants:
-        submit_detached(program, examples, options, name=options.get("name"), node=node, config=config, as_json=as_json)
 
 
 def exit_by_score(results: list[dict[str, Any]], fail_under: float | None) -> None:
@@ -258,8 +235,6 @@ def request_options(
     from meshnode.evaluation.options import EvaluationOptions
 
     mode = _distributed(distributed)
-    if budget is not None and not 0 < budget < float("inf"):  # NaN and infinity would encode as null, meaning no limit
-        raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
     if node is not None and in_process:
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     if flags["retry_failed"] and resume is None:

@@ -51,7 +51,7 @@ def run(
     """
     from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.eval_rows import parse_row
-    from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
+    from meshnode.cli.eval_run import run_evaluation
     from meshnode.cli.file_options import config_files
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.run_once import run_once
@@ -80,8 +80,8 @@ def run(
     check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])
     reserve_stdout()
     if detach or out is None:
-        job = submit_detached(program, dataset.examples, options, name=name, node=node, config=config, as_json=as_json)
-        print_status(f"once it is done, write the rows with `meshnode runs export {job['run']} --out {out or 'FILE'}`")
+        [run_id] = submit_detached(program, dataset.examples, [options], node=node, config=config, as_json=as_json)
+        print_status(f"once it is done, write the rows with `meshnode runs export {run_id} --out {out or 'FILE'}`")
         return
     in_flight: deque[Mapping[str, Any]] = deque()  # bounded by the evaluation's backpressure
     first_error: str | None = None
@@ -101,10 +101,7 @@ def run(
         table.add(row)
 
     with closing(TableOutput(out, scored=False)) as table:
-        if config is not None:
-            result = evaluate_in_process(program, examples(), options, config, keep, on_row)
-        else:
-            result = evaluate_on_node(program, examples(), options, node, keep, on_row)
+        result = run_evaluation(program, examples(), options, on_row, node=node, config=config, keep=keep)
         all_failed = result["failed"] == result["examples"]
         try:
             if all_failed and table.file.replaces_content:

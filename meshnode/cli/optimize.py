@@ -15,9 +15,8 @@ from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import get
 from meshnode.cli.optimize_report import report
-from meshnode.cli.options import json_option, node_option, pairs_of
+from meshnode.cli.options import budget_option, json_option, node_option, pairs_of, runs_option
 from meshnode.cli.output import reserve_stdout
-from meshnode.cli.runs import runs_option
 from meshnode.cli.temporary_node import temporary_node_options
 from meshnode.errors import ConfigError, MeshError
 
@@ -50,12 +49,7 @@ Examples = Iterable[Mapping[str, Any]]
     default=20,
     help="How many candidates to try [20].",
 )
-@click.option(
-    "--budget-usd",
-    metavar="USD",
-    type=float,
-    help="Stop with the best state so far once the whole run has spent this much on mesh models.",
-)
+@budget_option(description="Stop with the best state so far once the whole run has spent this much on mesh models.")
 @click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from half of DATA.")
 @click.option(
     "--demos",
@@ -133,8 +127,6 @@ def optimize(
 
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
-    if (budget_usd := settings["budget_usd"]) is not None and not 0 < budget_usd < float("inf"):
-        raise click.BadParameter(f"expected dollars above 0, got {budget_usd}", param_hint="--budget-usd")
     check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url})
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None
@@ -149,10 +141,11 @@ def optimize(
     }
     if detach:
         client = temporary_node_config(app, seed, key_file) if app or seed else None
-        given = {"metric": metric, "optimize": settings | {"train": list(training.examples) if training else None}}
+        settings["train"] = list(training.examples) if training else None
+        given = {"metric": metric, "name": name, "optimize": settings}
         reserve_stdout()
         with found.in_use():
-            submit_detached(program, found.examples, given, name=name, node=node, config=client, as_json=as_json)
+            submit_detached(program, found.examples, [given], node=node, config=client, as_json=as_json)
         return
     settings |= {"runs": url or default_url(), "name": name}
     config = _config(app, seed, key_file, node)

@@ -18,6 +18,20 @@ _OPTION = re.compile(r"--?[a-z][\w-]*(=.*)?", re.IGNORECASE | re.DOTALL)
 C = TypeVar("C", bound=Callable[..., Any])
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON value on stdout.")
+runs_option = click.option(
+    "--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…"
+)
+
+
+def budget_option(*names: str, description: str) -> Callable[[C], C]:
+    """Return `--budget-usd`. names: its aliases and parameter name."""
+    return click.option("--budget-usd", *names, metavar="USD", type=float, callback=_check_budget, help=description)
+
+
+def _check_budget(_context: click.Context, _parameter: click.Parameter, budget: float | None) -> float | None:
+    if budget is not None and not 0 < budget < float("inf"):  # NaN and infinity would encode as null, meaning no limit
+        raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
+    return budget
 
 
 def node_option(command: C) -> C:

@@ -9,9 +9,8 @@ from typing import Any
 import click
 
 from meshnode.cli.http_client import get, post, program_path
-from meshnode.cli.options import json_option, node_option
+from meshnode.cli.options import json_option, node_option, runs_option
 from meshnode.cli.output import print_json, print_line, print_status, print_table
-from meshnode.cli.runs import runs_option
 from meshnode.errors import InvalidInput
 
 BUILD_S = 600.0  # a node builds the program before it responds

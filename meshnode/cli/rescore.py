@@ -3,31 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 import click
 
 from meshnode.cli.dataset_options import metrics_option
-from meshnode.cli.options import json_option, node_option
+from meshnode.cli.http_client import NodeTarget
+from meshnode.cli.options import budget_option, json_option, node_option, runs_option
 from meshnode.cli.output import print_json, print_pairs, print_status, reserve_stdout
-from meshnode.cli.temporary_node import temporary_node_options
+from meshnode.cli.temporary_node import seed_options
 
 
 @click.command()
 @click.argument("run")
 @metrics_option
 @click.option("--name", metavar="NAME", help="A name for the new run, to use instead of its id.")
-@click.option(
-    "--budget-usd",
-    "budget",
-    metavar="USD",
-    type=click.FloatRange(0, min_open=True),
-    help="The spending limit for metrics that call a model.",
-)
-@click.option("--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…")
-@temporary_node_options("score")
+@budget_option("budget", description="The spending limit for metrics that call a model.")
+@click.option("--app", metavar="MODULE:ATTR", help="Score in this process with this app. No node is needed.")
+@runs_option
 @node_option
+@seed_options
 @json_option
 def rescore(
     run: str,
@@ -36,9 +31,7 @@ def rescore(
     budget: float | None,
     url: str | None,
     app: str | None,
-    seed: tuple[str, ...],
-    key_file: Path | None,
-    node: str | None,
+    node: NodeTarget,
     as_json: bool,
 ) -> None:
     """Score a run's stored predictions with other metrics.
@@ -48,7 +41,7 @@ def rescore(
     """
     import msgspec
 
-    from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
+    from meshnode.cli.eval_run import run_evaluation
     from meshnode.cli.evaluate import exit_by_score
     from meshnode.cli.run_rows import format_failed, format_spend, print_warnings, score_pairs
     from meshnode.cli.temporary_node import temporary_node_config
@@ -57,17 +50,14 @@ def rescore(
     from meshnode.evaluation.results import Row, Spent, row_from_json
     from meshnode.runs import load
 
-    config = temporary_node_config(app, seed, key_file) if app or seed else None
+    config = temporary_node_config(app, (), None) if app else None
     options = {"metric": list(metrics), "predictions": True, "budget": budget}
 
     def score_in_workers(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
         def take(fields: dict[str, Any]) -> None:
             on_row(row_from_json(fields))
 
-        if config is not None:
-            scored = evaluate_in_process(stored.program, inputs, options, config, False, take)
-        else:
-            scored = evaluate_on_node(stored.program, inputs, options, node, False, take)
+        scored = run_evaluation(stored.program, inputs, options, take, node=node, config=config, keep=False)
         spent: Spent | None = msgspec.convert(scored.get("spent"), Spent | None)
         return spent
 

@@ -14,7 +14,7 @@ import click
 from meshnode.cli.detached import print_run_status
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget, get, get_lines, post
-from meshnode.cli.options import json_option, node_option
+from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import print_json, print_status, print_table
 from meshnode.cli.temporary_node import seed_options
 from meshnode.errors import MeshError, error_of
@@ -103,9 +103,7 @@ def pause(run: str, node: NodeTarget, as_json: bool) -> None:
 
 @click.command()
 @click.argument("run")
-@click.option(
-    "--budget-usd", "--budget", "budget", metavar="USD", type=float, help="A new budget, including what is spent."
-)
+@budget_option("--budget", "budget", description="A new budget, including what is spent.")
 @click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
 @node_option
 @seed_options

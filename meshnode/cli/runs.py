@@ -15,7 +15,7 @@ from meshnode.cli import run_control
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget
 from meshnode.cli.optimize_report import print_trials
-from meshnode.cli.options import json_option
+from meshnode.cli.options import json_option, runs_option
 from meshnode.cli.output import brief, print_json, print_pairs, print_status, print_table, print_text
 from meshnode.cli.rescore import rescore
 from meshnode.cli.temporary_node import seed_options
@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 
 POINTS = 200  # points plotted for a long evaluation
 
-runs_option = click.option(
-    "--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…"
-)
 node_option = click.option(
     "--node", metavar="NAME|HOST:HTTPPORT", help="Read the runs of the whole mesh through this node."
 )
@@ -176,7 +173,7 @@ def export(run: str, out: Path, url: str | None, node: NodeTarget, as_json: bool
     table_format(out)
     check_outputs({"--out": out})
     with load(run, runs=url, node=node) as stored, closing(TableOutput(out, scored=stored.is_scored)) as table:
-        first, status = SPAN * (stored.run.summary or {}).get("best", 0), run_status(stored.run)
+        first, status = SPAN * stored.best_trial, run_status(stored.run)
         for row in stored.every(first):
             table.add(to_stored_row(row, first))
         if not table.count:

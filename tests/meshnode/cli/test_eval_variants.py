@@ -1,0 +1,83 @@
+"""Which state a run measures: repeated --state, the promoted state, and an optimisation's best trial."""
+
+import json
+
+import click
+import pytest
+
+import meshnode as package
+import meshnode.runs
+from meshnode.cli import run_control
+from meshnode.cli.evaluate import evaluate
+from meshnode.cli.optimize import optimize
+from meshnode.cli.rescore import rescore
+from meshnode.cli.run_rows import print_comparison
+from meshnode.core.host.node_registry import registered
+from meshnode.server import run_queries
+from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.nodes import Nodes
+
+EXAMPLES = [{"n": n, "answer": answer} for n, answer in enumerate(("yes", "yes", "yes", "no"))]
+
+
+def answer(inputs, state=None):
+    return {"answer": (state or {}).get("instructions", "built")}
+
+
+@pytest.fixture
+async def node(tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
+    app = package.App()  # not at module level, so that the workers are threads
+    app.program("qa")(lambda: answer)
+    nodes = Nodes()
+    yield await nodes.start("a", app=app, workers=1, http=True)
+    await nodes.close()
+
+
+async def test_each_state_gets_a_run_and_overrides_the_promoted_one(node, tmp_path):
+    await node.programs.promote("qa", {"instructions": "yes"})
+    (tmp_path / "dev.jsonl").write_text("".join(json.dumps(example) + "\n" for example in EXAMPLES))
+    (tmp_path / "no.json").write_text('{"instructions": "no"}')
+    (tmp_path / "none.json").write_text("{}")
+
+    async def evaluated(flags):
+        line = f"eval qa dev.jsonl --metric exact --json {flags}"
+        done = await CommandLine(tmp_path).run(*line.split())
+        assert done.code == 0, done.err
+        return done.json
+
+    with registered(node.ready, node.token):
+        compared = (await evaluated("--state no.json --state none.json --name trial"))["runs"]
+        promoted = await evaluated("")
+    assert [(run["variant"], run["score"]) for run in compared] == [("no", 25), ("none", 0)]
+    with meshnode.runs.load("trial-no") as explicit, meshnode.runs.load(promoted["run"]) as default:
+        assert (explicit.run_id, explicit.state) == (compared[0]["run"], {"instructions": "no"})
+        assert "promotion" not in explicit.settings
+        assert (default.score, default.state, default.settings["promotion"]) == (75, {"instructions": "yes"}, 1)
+
+
+async def test_a_resumed_evaluation_ignores_later_promotions(node):
+    unpromoted = await node.evaluate("qa", EXAMPLES[:1])
+    await node.programs.promote("qa", {"instructions": "yes"})
+    promoted = await node.evaluate("qa", EXAMPLES[:1])
+    await node.programs.promote("qa", {"instructions": "no"})
+    assert [(await node.evaluate("qa", EXAMPLES, run=one.run)).score for one in (unpromoted, promoted)] == [0, 75]
+
+
+async def test_an_optimisation_is_compared_by_its_best_trial(node, capsys):
+    base = await node.evaluate("qa", EXAMPLES)
+    found = await node.optimize("qa", EXAMPLES, instructions=["yes"], max_demos=0, budget=2)
+    assert (found.base_score, found.score, found.best) == (0, 75, 1)
+    with meshnode.runs.load(base.run) as before, meshnode.runs.load(found.run) as after:
+        print_comparison(before, after, 1)
+    assert ["built", "yes"] in [line.split()[-2:] for line in capsys.readouterr().out.splitlines()]
+    shown = run_queries.beside({"run": base.run, "other": found.run})
+    assert (shown["after"], shown["better"], shown["trials"]) == (75, 3, [0, 1])
+
+
+@pytest.mark.parametrize("budget", ["nan", "inf", "0"])
+@pytest.mark.parametrize("command", [evaluate, optimize, rescore, run_control.resume], ids=lambda one: one.name)
+def test_a_budget_that_would_not_limit_spending_is_rejected(command, budget):
+    with pytest.raises(click.BadParameter, match="expected dollars above 0"):
+        command.make_context(command.name, ["--budget-usd", budget])
