@@ -6,9 +6,10 @@ from typing import Any
 
 import click
 
-from meshnode.cli.http_client import get, post
+from meshnode.cli.http_client import NodeTarget, get, post
 from meshnode.cli.options import json_option, node_option, unix_time_of
 from meshnode.cli.output import print_json, print_status, print_table
+from meshnode.cli.temporary_node import seed_options
 from meshnode.core.text.money import amount, dollars
 
 
@@ -71,8 +72,9 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 )
 @click.option("--since", metavar="WHEN", help="Count from a date (2026-12-01), or over a recent period: 12h, 7d.")
 @node_option
+@seed_options
 @json_option
-def spend(node: str | None, as_json: bool, by: str, since: str | None) -> None:
+def spend(node: NodeTarget, as_json: bool, by: str, since: str | None) -> None:
     """Show spending on the mesh's models."""
     found = get(node, f"/models/spent?by={by}&since={_since(since)}")
     if as_json:

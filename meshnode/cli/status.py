@@ -6,18 +6,20 @@ from typing import Any
 
 import click
 
-from meshnode.cli.http_client import get
+from meshnode.cli.http_client import NodeTarget, get
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.temporary_node import seed_options
 
 
 @click.command()
 @click.option("--releases", is_flag=True, help="Show each node's release and the version of its app.")
 @node_option
+@seed_options
 @json_option
-def members(releases: bool, node: str | None, as_json: bool) -> None:
+def members(releases: bool, node: NodeTarget, as_json: bool) -> None:
     """List the nodes of the mesh, as one node sees them."""
-    found = _get(node, "/members?releases" if releases else "/members")
+    found = get(node, "/members?releases" if releases else "/members")
     if as_json:
         print_json(found)
         return
@@ -54,11 +56,11 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
 @json_option
 def status(node: str | None, as_json: bool) -> None:
     """Show a node's status: mesh, leader, voters, log, channels."""
-    found = _get(node, "/status")
+    found = get(node, "/status")
     if as_json:
         print_json(found)
         return
-    names = {one["node_id"]: one["name"] for one in _get(node, "/members")}
+    names = {one["node_id"]: one["name"] for one in get(node, "/members")}
     print_pairs(
         {name: _named(name, value, names) for name, value in found.items() if name not in ("channels", "votes")}
     )
@@ -83,7 +85,7 @@ def health(node: str | None, as_json: bool) -> None:
 
     Exit 1 if any is unhealthy.
     """
-    found = _get(node, "/health")
+    found = get(node, "/health")
     if as_json:
         print_json(found)
     else:
@@ -99,7 +101,7 @@ def health(node: str | None, as_json: bool) -> None:
 @json_option
 def programs(node: str | None, as_json: bool) -> None:
     """List the programs of the mesh, and their nodes."""
-    found = _get(node, "/programs")
+    found = get(node, "/programs")
     if as_json:
         print_json(found)
     elif found:
@@ -119,7 +121,7 @@ def programs(node: str | None, as_json: bool) -> None:
 @json_option
 def tools(node: str | None, as_json: bool) -> None:
     """List a node's tools, and their arguments."""
-    found = _get(node, "/tools")
+    found = get(node, "/tools")
     if as_json:
         print_json(found)
     elif found:
@@ -151,10 +153,6 @@ def details(component: dict[str, Any]) -> str:
     """Format a component's scalar fields. Nested and zero values appear only with --json."""
     shown = ((key, value) for key, value in component.items() if key != "status" and not isinstance(value, dict | list))
     return ", ".join(f"{key}={_plain(value)}" for key, value in shown if value)
-
-
-def _get(node: str | None, path: str) -> Any:
-    return get(node, path)
 
 
 def _milliseconds(seconds: float | None) -> str:

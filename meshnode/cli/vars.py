@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
+from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
 import click
 
-from meshnode.cli.http_client import get_lines, post
+from meshnode.cli.http_client import NodeTarget, get_lines, post
 from meshnode.cli.options import DashValueCommand, json_option, node_option, pairs_of
 from meshnode.cli.output import (
     CELL,
@@ -21,7 +23,9 @@ from meshnode.cli.output import (
     print_value,
     print_waiting,
 )
-from meshnode.errors import InvalidInput
+from meshnode.cli.temporary_node import seed_options
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.errors import ConfigError, InvalidInput
 
 consistency_option = click.option(
     "--consistency",
@@ -34,15 +38,32 @@ metadata_option = click.option(
 )
 
 
+def target_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --node and --seed. A temporary client must use its mesh's state backend, or it would see other variables."""
+
+    @functools.wraps(command)
+    def checked(*, node: NodeTarget, **others: Any) -> None:
+        if isinstance(node, LocalNode):
+            backend = _get(node, "/health")["components"].get("variables", {})
+            if backend.get("elsewhere"):
+                raise ConfigError(
+                    f"the variables of {', '.join(backend['elsewhere'])} are not stored in {backend['home']}; "
+                    "set MESHNODE_VARIABLES_URL to the mesh's backend, or use --node"
+                )
+        command(node=node, **others)
+
+    return node_option(seed_options(checked))
+
+
 @click.group("vars")
 def variables() -> None:
     """Read, change and watch shared variables."""
 
 
 @variables.command("list")
-@node_option
+@target_options
 @json_option
-def list_(node: str | None, as_json: bool) -> None:
+def list_(node: NodeTarget, as_json: bool) -> None:
     """List all variables."""
     known = _get(node, "/variables")
     if as_json:
@@ -68,9 +89,9 @@ def list_(node: str | None, as_json: bool) -> None:
 @variables.command()
 @click.argument("name")
 @consistency_option
-@node_option
+@target_options
 @json_option
-def get(name: str, consistency: str, node: str | None, as_json: bool) -> None:
+def get(name: str, consistency: str, node: NodeTarget, as_json: bool) -> None:
     """Print a variable's value."""
     found = _get(node, f"/variables/{_quoted(name)}?consistency={consistency}")
     print_json(found) if as_json else print_value(_shown(found["value"]))
@@ -80,9 +101,9 @@ def get(name: str, consistency: str, node: str | None, as_json: bool) -> None:
 @click.argument("name")
 @click.argument("value")
 @metadata_option
-@node_option
+@target_options
 @json_option
-def set_(name: str, value: str, metadata: tuple[str, ...], node: str | None, as_json: bool) -> None:
+def set_(name: str, value: str, metadata: tuple[str, ...], node: NodeTarget, as_json: bool) -> None:
     """Change a variable's value."""
     done = _post(node, name, {"op": "set", "value": value, "metadata": _metadata(metadata)})
     if as_json:
@@ -96,9 +117,9 @@ def set_(name: str, value: str, metadata: tuple[str, ...], node: str | None, as_
 @click.argument("expected")
 @click.argument("value")
 @metadata_option
-@node_option
+@target_options
 @json_option
-def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: str | None, as_json: bool) -> None:
+def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: NodeTarget, as_json: bool) -> None:
     """Change a value only if it is EXPECTED.
 
     Exit 1 if it is not.
@@ -123,9 +144,9 @@ def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: s
 @variables.command()
 @click.argument("name")
 @click.option("--after", metavar="VERSION", type=click.IntRange(0), help="Begin with the changes after this version.")
-@node_option
+@target_options
 @json_option
-def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None:
+def watch(name: str, after: int | None, node: NodeTarget, as_json: bool) -> None:
     """Print every change of a variable, in order.
 
     Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
@@ -139,9 +160,9 @@ def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None
 
 @variables.command()
 @click.argument("name")
-@node_option
+@target_options
 @json_option
-def history(name: str, node: str | None, as_json: bool) -> None:
+def history(name: str, node: NodeTarget, as_json: bool) -> None:
     """Print the last changes of a variable, oldest first."""
     changes = _get(node, f"/variables/{_quoted(name)}/history")
     if as_json:
@@ -161,7 +182,7 @@ def history(name: str, node: str | None, as_json: bool) -> None:
 @click.option("--le", type=float, help="The largest value allowed.")
 @click.option("--choices", metavar="A,B,…", help="The allowed values. Use a JSON list if one contains a comma.")
 @click.option("--description", default="", help="A description of the variable.")
-@node_option
+@target_options
 @json_option
 def register(
     name: str,
@@ -171,7 +192,7 @@ def register(
     le: float | None,
     choices: str | None,
     description: str,
-    node: str | None,
+    node: NodeTarget,
     as_json: bool,
 ) -> None:
     """Declare a variable for the whole mesh.
@@ -195,9 +216,9 @@ def register(
 
 @variables.command()
 @click.argument("name")
-@node_option
+@target_options
 @json_option
-def unregister(name: str, node: str | None, as_json: bool) -> None:
+def unregister(name: str, node: NodeTarget, as_json: bool) -> None:
     """Remove a variable and its history.
 
     If an app declares it, the next node that starts with that app registers it again, with its initial value.
@@ -241,13 +262,13 @@ def copy(target: str | None, source: str | None, node: str | None, as_json: bool
         sys.exit(1)
 
 
-def _get(node: str | None, path: str) -> Any:
+def _get(node: NodeTarget, path: str) -> Any:
     from meshnode.cli.http_client import get
 
     return get(node, path)
 
 
-def _post(node: str | None, name: str, body: dict[str, Any]) -> Any:
+def _post(node: NodeTarget, name: str, body: dict[str, Any]) -> Any:
     return post(node, f"/variables/{_quoted(name)}", body, timeout_s=20.0)
 
 

@@ -25,7 +25,7 @@ def test_departed_clients_are_omitted_and_load_is_capped(monkeypatch):
 
     clients = [member("script", "client", "left"), member("notebook", "client", "dead")]
     nodes = [member("a", "node", "alive", 9), member("b", "node", "dead", 3)]
-    monkeypatch.setattr(status, "_get", lambda _node, _path: [*nodes, *clients])
+    monkeypatch.setattr(status, "get", lambda _node, _path: [*nodes, *clients])
     output = CliRunner().invoke(status.members, []).output
     assert "omitted 2 departed clients" in output
     assert not {"script", "notebook"} & set(output.split())
