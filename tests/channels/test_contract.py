@@ -136,14 +136,16 @@ async def test_deadline_is_enforced_on_both_ends(mesh: Mesh) -> None:
     ended = asyncio.Event()
 
     async def hang(incoming: Incoming) -> bytes:
-        try:
-            await asyncio.Event().wait()
-        finally:
-            ended.set()
+        if incoming.command == "hang":
+            try:
+                await asyncio.Event().wait()
+            finally:
+                ended.set()
         return b""
 
     a, b = await mesh.open("a"), await mesh.open("b", hang)
     for name in ("inference", "coordination"):
+        await a[name].request("b", "connect", b"")  # without a link, a timeout is reported as Unreachable
         ended.clear()
         async with asyncio.timeout(60):
             while not ended.is_set():  # on a slow machine the request may expire before it is sent
