@@ -153,7 +153,7 @@ class ModelGateway:
             try:
                 body = await receive_body(scope, receive, admission, MAX_BODY)
                 call = _call(form, body, headers, holder.origin)
-                holder.require_model(call.model)
+                holder.require_model(call.model, call.fields)
                 await writer.relay(await self._models.ask(call), call, client_of(scope))
             finally:
                 admission.release()

@@ -11,7 +11,7 @@ import hashlib
 import hmac
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import parse_qsl
@@ -25,6 +25,8 @@ from meshnode.server.gateway.error_formats import Refused
 
 _PERSONAL_PREFIX = b"sk-mesh-user-"
 _ORIGIN_FIELDS = frozenset({"user", "program", "run", "mark"})
+#: Request fields with which OpenRouter and LiteLLM's proxy let a client name further upstream models.
+_FALLBACK_FIELDS = ("models", "fallbacks", "context_window_fallbacks", "content_policy_fallbacks")
 
 
 class CredentialError(Refused):
@@ -50,13 +52,14 @@ class KeyHolder(NamedTuple):
         """Return whether the key allows this model."""
         return self.personal is None or not self.personal.models or model in self.personal.models
 
-    def require_model(self, model: str) -> None:
-        """Raise CredentialError unless the key allows this model."""
-        if self.personal is not None and not self.may_use(model):
-            allowed = ", ".join(self.personal.models)
-            raise CredentialError(
-                "forbidden", f"this API key may not use {model[:100]}; it allows {allowed}", self.actor
-            )
+    def require_model(self, model: str, fields: Container[str] = ()) -> None:
+        """Raise CredentialError unless the key allows this model. fields: the request's top-level field names."""
+        if self.personal is None or not self.personal.models:
+            return
+        used = [f"the fallback list `{name}`" for name in _FALLBACK_FIELDS if name in fields]
+        if used or not self.may_use(model):
+            what, allowed = used[0] if used else model[:100], ", ".join(self.personal.models)
+            raise CredentialError("forbidden", f"this API key may not use {what}; it allows {allowed}", self.actor)
 
 
 _UNATTRIBUTED = KeyHolder(Origin())

@@ -10,6 +10,7 @@ GET /models/spent     mesh-wide totals: ?by=model|program|run|node|user&since=UN
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any, TypeVar, get_args
@@ -101,6 +102,9 @@ class LimitRoutes:
             reject_model_group(given["model"], (offer for _, offer in self._node.models.offers()))
         await state.synced()
         known = state.machine.ledger.get(account)
+        user = str(given.get("user") or "")
+        if known is None and (key := state.machine.api_keys.of_user(user)) is not None and key.user != user:
+            raise InvalidInput(f"a limit on {user} would not apply to the API key of {key.user}; use that spelling")
         limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
         audit("limit.set", target=account, **limit_fields(limited.rules))
         return json_response(limit_fields(limited.rules))
@@ -113,7 +117,9 @@ class LimitRoutes:
         try:
             since = float(request.query_params.get("since", "0"))
         except ValueError:
-            raise InvalidInput("since: must be a Unix time in seconds") from None
+            since = math.nan
+        if not math.isfinite(since):
+            raise InvalidInput("since: must be a Unix time in seconds")
         living = [member.node_id for member in self._node.members() if member.state == "alive"]
         query = GetSpend(by, since, only)  # type: ignore[arg-type]  # validated above
         ordered = await mesh_spend(self._node.mesh, living, query, REQUEST_TIMEOUT_S)

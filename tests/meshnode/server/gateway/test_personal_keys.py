@@ -77,6 +77,8 @@ async def test_a_key_works_on_a_non_voter_and_fixes_user_and_models(team: Team) 
     assert [model["id"] for model in (await team.send(b, "/v1/models", key=key)).json()["data"]] == ["m"]
     refused = await team.send(b, "/v1/messages", {**CHAT, "model": "other"}, key)
     assert (refused.status_code, refused.json()["error"]["type"]) == (403, "permission_error")
+    refused = await team.send(b, "/v1/chat/completions", {**CHAT, "models": ["other"]}, key)
+    assert (refused.status_code, "fallback list `models`" in refused.text) == (403, True)
 
     await team.send(a, "/models/keys/revoke", {"name": "alice"})
     await until(lambda: not has_key(b, "alice"), "the revocation")
@@ -134,6 +136,16 @@ async def test_invalid_changes_are_explained(team: Team) -> None:
     ):
         response = await team.send(node, f"/models/keys{path}", body)
         assert (response.status_code, message in response.text) == (400, True), response.text
+
+
+async def test_a_limit_must_spell_the_name_as_its_key_does(team: Team) -> None:
+    node = await team.node()
+    await team.add(node, "alice")
+    misspelt, exact = [
+        await team.send(node, "/models/limits", {"user": name, "budget": 1}) for name in ("Alice", "alice")
+    ]
+    assert (misspelt.status_code, "the API key of alice" in misspelt.text, exact.status_code) == (400, True, 200)
+    assert (await team.send(node, "/models/spent?since=nan")).status_code == 400
 
 
 async def test_the_shared_key_changes_without_a_restart(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
