@@ -43,8 +43,9 @@ def have_voters(statuses: Iterable[Mapping[str, Any]], count: int) -> bool:
     """Return whether these node statuses agree on a leader and `count` voters, so that a minority may now fail.
 
     The count alone is not enough: during joint consensus the previous voters, often just the founder, are still needed.
+    Earlier releases do not report it.
     """
-    views = {(one["leader"], len(one["voters"]), one["log"].get("joint_consensus", False)) for one in statuses}
+    views = {(one["leader"], len(one["voters"]), bool(one.get("log", {}).get("joint_consensus"))) for one in statuses}
     return len(views) == 1 and all(leader and voters == count and not joint for leader, voters, joint in views)
 
 

@@ -15,7 +15,7 @@ from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.e2e.conftest import cluster as cluster
 from tests.meshnode.models.stub import Stub, completion, whole
 from tests.netns.conftest import Lab, in_lab
-from tests.waiting import wait_until
+from tests.waiting import have_voters, wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -76,7 +76,7 @@ def test_20000_rows_survive_a_kill_a_partition_and_a_blackout(tmp_path: Path, mo
         lab.environment |= {"MESHNODE_APP": APP, "MESHNODE_WORKERS": "1", "MESHNODE_VOTERS": "5"}
         lab.start_all()
         reachable = set(lab.names)
-        wait_until(lambda: all(len(lab.ask(host, "/status")["voters"]) == 5 for host in reachable), "five voters")
+        wait_until(lambda: have_voters((lab.ask(host, "/status") for host in reachable), 5), "five voters")
         run = json.loads(command("a", *evaluation, "--detach", "--name", "big", "--json"))["run"]
 
         reachable.remove(owner := owner_at(3000))
@@ -115,7 +115,7 @@ def start_trio(cluster: Cluster, *arguments: str, store: str = "") -> list[Runni
         cluster.environment |= home_of(cluster.folder, name) | {"MESHNODE_RUNS": store}
         options = ("--workers", "1", *(arguments if name == "c" else ()))
         cluster.start(name, *(node.seed for node in cluster.nodes), app=APP, arguments=options)
-    wait_until(lambda: all(len(cluster.status(node)["voters"]) == 3 for node in cluster.nodes), "three voters")
+    cluster.wait_for_voters(*cluster.nodes)
     return cluster.nodes
 
 
@@ -152,6 +152,8 @@ async def test_an_outage_is_waited_out_and_the_budget_survives_a_takeover(cluste
         data, models = write_data(tmp_path, 60, gate=20), tmp_path / "models.toml"
         models.write_text(f'[models.gpt]\nbase = "{base}"\nprice_input = 0\nprice_output = 5000\n')
         first, _, last = start_trio(cluster, "--models", str(models))
+        for node in cluster.nodes:
+            wait_until(lambda node=node: get(node.http, "/models"), "every node to know the model")
         cluster.meshnode("eval", "chat", data, "--metric", "exact", "--budget-usd", "0.3", "--detach", "--node", "a")
         wait_until(lambda: "500" in get(last.http, "/detached-runs/last")["reason"], "the reason for waiting")
         is_down = False

@@ -78,12 +78,18 @@ async def test_connections_that_never_start_tls_are_closed(mesh: Cluster) -> Non
     cert, key = write_certificate(mesh.folder)
     mesh.start("a", arguments=("--tls-cert", str(cert), "--tls-key", str(key), "--workers", "0"))
     address, trust = mesh.nodes[0].http.rsplit(":", 1), ssl.create_default_context(cafile=cert)
+
+    async def close(writer: asyncio.StreamWriter) -> None:
+        writer.close()
+        with suppress(OSError):
+            await writer.wait_closed()  # the TLS shutdown must end before the event loop does
+
     for reader, writer in [await asyncio.open_connection(*address, ssl=tls) for tls in (None, trust) * 20]:
         with suppress(ConnectionError):
             assert await reader.read() == b""
-        writer.close()
+        await close(writer)
     reader, writer = await asyncio.open_connection(*address, ssl=trust)
     writer.write(request("/healthz"))
     assert await status_of(reader) == 200
-    writer.close()
+    await close(writer)
     assert "Traceback" not in mesh.nodes[0].log.read_text()

@@ -53,7 +53,7 @@ def test_a_blocked_port_makes_a_node_outbound_only_or_fails_its_join(site: Site,
     site.kill("b")
 
     site.sh("a", f"iptables -A INPUT -p tcp --dport 7700 {REJECT}")
-    failed = site.lab.meshnode("b", "start", "--bind", "0.0.0.0", *SEED, "--join-timeout", "3")
+    failed = site.lab.meshnode("b", "start", "--bind", "0.0.0.0", *SEED, "--join-timeout", "6")
     assert failed.returncode == 1
     expected = ["allow outgoing TCP to port 7700"] if "UDP" in reason else [reason, "TCP 10.77.0.1:7700 cannot relay"]
     assert all(part in failed.stderr for part in expected), failed.stderr

@@ -13,7 +13,7 @@ from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.compatibility.releases import HERE, RELEASES, ROOT, code_of
 from tests.e2e.conftest import get
 from tests.meshnode.cluster.security.parts import certify, new_authority
-from tests.waiting import wait_until
+from tests.waiting import have_voters, wait_until
 
 NODES = 3  # at first all of the first release
 # Today's code runs beside each release, and takes over a data directory from each.
@@ -96,7 +96,15 @@ def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
     try:
         ready = [mesh.start(RELEASES[0], "node-0")]
         ready += [mesh.start(RELEASES[0], f"node-{number}", ready[0]["gossip"]) for number in range(1, NODES)]
-        wait_until(lambda: len(get(ready[0]["http"], "/status")["voters"]) == NODES, "all to vote")
+
+        def wait_for_voters():
+            wait_until(lambda: have_voters((get(one["http"], "/status") for one in ready), NODES), "all to vote")
+
+        def states():
+            members = {one["name"]: one["state"] for one in get(ready[0]["http"], "/members")}
+            return [members[f"node-{number}"] for number in range(NODES)]
+
+        wait_for_voters()
         drivers = [Driver(mesh, release, [one["gossip"] for one in ready]) for release in RELEASES]
         for driver in drivers:
             driver.wait_for_progress()
@@ -104,13 +112,12 @@ def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
             mesh.stop(f"node-{number}")
             others = [one["gossip"] for one in ready if one is not ready[number]]
             ready[number] = mesh.start(release, f"node-{number}", *others)
+            wait_for_voters()  # the drivers' progress may date from before the restart
             for driver in drivers:
                 driver.wait_for_progress()
-        assert get(ready[0]["http"], "/status")["leader"] is not None
         for driver in drivers:
             driver.end()
-        members = {one["name"]: one["state"] for one in get(ready[0]["http"], "/members")}
-        assert [members[f"node-{number}"] for number in range(NODES)] == ["alive"] * NODES
+        wait_until(lambda: states() == ["alive"] * NODES, "all nodes to be alive")
     finally:
         mesh.close()
 

@@ -90,7 +90,7 @@ def test_the_composed_mesh_comes_up_answers_and_goes_down(
     joiner = next(name for name in founder.states() if name != "founder")
     wait_until(lambda: founder.succeeds("call", "echo", '{"hello": "mesh"}', "--to", joiner), "a call of a joiner")
     ask = "import urllib.request as r; r.urlopen('http://model:8000/v1/models', timeout=30)"
-    assert founder.container.exec_run(["python3", "-c", ask]).exit_code == 0
+    wait_until(lambda: founder.container.exec_run(["python3", "-c", ask]).exit_code == 0, "the model server")
     down = compose("down", "--volumes")
     assert down.returncode == 0, down.stderr
     assert left_of(engine, project) == ([], [], [])

@@ -141,12 +141,13 @@ class Cluster:
         return nodes
 
     def wait_for_voters(self, *nodes: RunningNode) -> None:
-        """Wait until as many of these equally steady nodes vote as can. Until then, only the founder may."""
-        count = min(VOTERS, len(nodes) if len(nodes) % 2 else len(nodes) - 1)
+        """Wait until these equally steady nodes are voters or learners. At first, only the founder has the log."""
+        replica_count = min(VOTERS, len(nodes))
+        count = replica_count if replica_count % 2 else replica_count - 1
 
         def settled() -> bool:
-            voters = [one for one in map(self.status, nodes) if one["node_id"] in one["voters"]]
-            return len(voters) == count and have_voters(voters, count)
+            replicas = [one for one in map(self.status, nodes) if one["node_id"] in one["voters"] + one["learners"]]
+            return len(replicas) == replica_count and have_voters(replicas, count)
 
         wait_until(settled, f"{count} voters")
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import meshnode
@@ -42,7 +44,10 @@ def word_of() -> Program:
 
     def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
         misbehave_once(inputs.get("fault", ""), inputs.get("mark", ""))
-        return {"answer": model.ask(prompt((state or {}).get("demos", DEMOS), inputs["text"])).strip()}
+        answer = model.ask(prompt((state or {}).get("demos", DEMOS), inputs["text"])).strip()
+        while "wait_for" in inputs and not Path(inputs["wait_for"]).exists():
+            time.sleep(0.01)
+        return {"answer": answer}
 
     return run
 

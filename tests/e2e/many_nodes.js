@@ -15,7 +15,9 @@
   const members = indices.map((i) => ({
     name: `n${i}`, node_id: id(i), state: "alive", address: "h:1", role: "node", tags: {}, programs: [], slots: 8, busy: i % 9,
   }));
-  const feed = (at) => take({
+  const apply = take;
+  take = () => {}; // an update from the real mesh would replace the members
+  const feed = (at) => apply({
     members: [...members], ...Object.fromEntries(indices.map((i) => [`node:${id(i)}`, glance(i, at)])),
   });
   return new Promise((done) => {

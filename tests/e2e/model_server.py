@@ -11,6 +11,7 @@ from typing import Any
 
 from tests.commands import COMMANDS, ROOT, Process
 from tests.e2e.conftest import PATIENCE_S, get
+from tests.ports import free_base
 from tests.waiting import wait_until
 
 
@@ -20,7 +21,7 @@ class ModelServer:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._process: Process | None = None
-        self._port = 0
+        self._port = free_base()  # another process could take an ephemeral port between restarts
         self._starts = 0
         self.base = ""
 
@@ -33,7 +34,6 @@ class ModelServer:
             self._process = COMMANDS.start(*command, out=log, err=log, cwd=ROOT, env=environment)
         wait_until(ready.exists, "the model server")
         self.base = json.loads(ready.read_text())["base"]
-        self._port = int(self.base.split(":")[2].split("/")[0])
 
     def statistics(self) -> dict[str, Any]:
         found: dict[str, Any] = get(self.base.split("/")[2], "/statistics")

@@ -90,9 +90,10 @@ def show(
     page.route(f"{ADDRESS}/**", answer)
     page.goto(f"{ADDRESS}{path}")
     if path == "/":
-        page.wait_for_function("state.hello")
+        page.wait_for_function("state.hello && !frame")  # received and drawn
 
 
 def push_update(page: Page, sections: dict[str, Any]) -> None:
-    """Push an update to the open dashboard."""
+    """Push an update to the open dashboard, and wait until it is drawn."""
     page.evaluate("sections => take(sections)", sections)
+    page.wait_for_function("!frame")

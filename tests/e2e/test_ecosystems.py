@@ -59,10 +59,14 @@ async def test_no_call_is_lost_while_roles_and_a_node_are_killed(cluster: Cluste
 
         await asyncio.gather(strike(), *(call(number) for number in range(CALLS)))
     assert len(done) == CALLS
-    await asyncio.to_thread(wait_until, lambda: all_up(first, 2), "the roles to be up again")
-    restarts = Counter(one["role"] for one in roles(first) for _ in range(one["restarts"]))
     names = ("coordinator", "coordinator", "validator", "processor", "cache", "monitor")
-    assert restarts == Counter(f"inference.{name}" for name in names)
+
+    def restarts() -> Counter[str]:
+        return Counter(one["role"] for one in roles(first) for _ in range(one["restarts"]))
+
+    # All roles look up until the last kill is noticed.
+    await asyncio.to_thread(wait_until, lambda: restarts().total() >= len(names) and all_up(first, 2), "the restarts")
+    assert restarts() == Counter(f"inference.{name}" for name in names)
 
     # The CLI lists and restarts roles.
     table = cluster.meshnode("ecosystems", "inference").stdout

@@ -13,6 +13,7 @@ import pytest
 
 import meshnode
 from tests.e2e.conftest import Cluster, RunningNode, get
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
@@ -191,6 +192,11 @@ def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaint
 
     examples = mesh.folder / "train.jsonl"
     examples.write_text("".join(f'{{"text": "word{i}", "answer": "{i}drow"}}\n' for i in range(8)))
+
+    def validators() -> int:
+        return sum(one["state"] == "alive" and one["slots"] > 0 for one in mesh.members(mesh.nodes[1]))
+
+    wait_until(lambda: validators() == 4, "node-2 to know the slots of all nodes")
     selected = mesh.meshnode("demos", "select", "reverse", str(examples), "-k", "1", "--node", "node-2")
     assert "does 'reverse' receive its state" in selected.stderr
     decided = page.locator("#rounds .round", has_text="reverse")

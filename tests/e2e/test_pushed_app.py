@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -61,14 +62,16 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
     def push(*more: str, check: bool = True) -> Any:
         return cluster.meshnode("app", "push", str(folder), "--node", "a", *more, check=check)
 
-    def answers(count: int = 8, for_s: float = 0.0, nodes: set[str] | None = None) -> set[str]:
+    served_by: set[str] = set()
+
+    def answers(count: int = 8, for_s: float = 0.0) -> set[str]:
         data = cluster.folder / f"{count}.jsonl"
         data.write_text(f'{{"number": 1, "for_s": {for_s}, "answer": "x"}}\n' * count)
         out = cluster.folder / f"{count}.out.jsonl"
         output = cluster.json("eval", "marked", str(data), "--metric", "exact", "--node", "a", "--out", str(out))
         rows = [json.loads(line) for line in out.read_text().splitlines()]
         assert [row["error"] for row in rows] == [None] * count
-        assert nodes is None or set(output["nodes"]) == nodes
+        served_by.update(output["nodes"])
         return {row["prediction"]["answer"] for row in rows}
 
     write(folder, "1")
@@ -103,11 +106,20 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
 
     write(folder, "2")
     (folder / "no-such-key").write_text("it exists now")
+    pushed = threading.Event()
+
+    def keep_evaluating() -> None:
+        while not pushed.is_set():  # gossip can miss the load of a single evaluation
+            assert answers(200, 0.1) <= {"11", "22"}
+
     with ThreadPoolExecutor() as pool:
-        in_flight = pool.submit(answers, 200, 0.1)
-        wait_until(lambda: any(one["busy"] for one in cluster.members(a)), "the evaluation to begin")
-        assert "2 changed (helper.py, mark.txt)" in push().stderr
-        assert in_flight.result() <= {"11", "22"}
+        in_flight = pool.submit(keep_evaluating)
+        try:
+            wait_until(lambda: in_flight.done() or any(one["busy"] for one in cluster.members(a)), "busy workers")
+            assert "2 changed (helper.py, mark.txt)" in push().stderr
+        finally:
+            pushed.set()
+        in_flight.result()
     assert answers() == {"22"}
 
     (folder / "helper.py").write_text("raise RuntimeError('half done')")
@@ -122,6 +134,12 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
     assert b.terminate() == 0
     start("b", "--workers", "2")
     wait_until(lambda: cluster.json("programs", "--node", "a")[1]["nodes"] == ["b", "c"], "b to be back")
-    assert answers(64, 0.05, nodes={"b", "c"}) == {"22"}
+    served_by.clear()
+
+    def both_serve() -> bool:
+        assert answers(64, 0.05) == {"22"}
+        return served_by == {"b", "c"}  # c may do all the work while the workers of b start
+
+    wait_until(both_serve, "both hosts to take part")
     cluster.meshnode("app", "rollback", "--to", "b", "--to", "c", "--node", "a")
     assert answers() == {"11"}

@@ -6,11 +6,13 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from meshnode.evaluation.store import open_runs
+from meshnode.runs import KeptRun
 from tests.commands import COMMANDS
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.e2e.lm_app import examples
@@ -35,9 +37,19 @@ def model(tmp_path: Path, cluster: Cluster) -> Iterator[ModelServer]:
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    path = tmp_path / "data.jsonl"
-    path.write_text("".join(json.dumps(row) + "\n" for row in examples(COUNT)))
+    """The last example does not finish until the file `killed` exists, so the run cannot end before the kill."""
+    path, rows = tmp_path / "data.jsonl", examples(COUNT)
+    rows[-1]["wait_for"] = str(tmp_path / "killed")
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
+
+
+def wait_for_progress(cluster: Cluster, model: ModelServer, node: str | None = None) -> None:
+    """Wait until a third of the examples have begun and a row is stored, from `node` if given."""
+    wait_until(lambda: model.asked >= COUNT // 3, "a third of the questions")
+    with closing(open_runs(cluster.environment["MESHNODE_RUNS"])) as store:
+        [run] = wait_until(store.list_runs, "the run")
+        wait_until(lambda: any(node in (None, row.node) for row in KeptRun(store, run).rows()), "a stored row")
 
 
 def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, model: ModelServer, data: Path) -> None:
@@ -50,8 +62,9 @@ def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, 
         [sys.executable, "-m", "meshnode", *arguments, "--keep", "--node", "node-1"],
         cwd=ROOT, env=cluster.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
     )  # fmt: skip
-    wait_until(lambda: model.asked >= COUNT // 3, "a third of the questions")
+    wait_for_progress(cluster, model, "node-1")
     coordinator.kill()
+    data.with_name("killed").touch()
     _, said = asking.communicate(timeout=PATIENCE_S)
     assert asking.returncode == 1
     assert b"hung up" in said
@@ -86,9 +99,10 @@ def test_local_evaluation_is_stored_and_resumed(cluster: Cluster, model: ModelSe
     arguments = ("eval", "word_of", str(data), "--metric", "exact", "--app", APP)
     with (cluster.folder / "killed.log").open("wb") as log:
         killed = COMMANDS.start(*arguments, "--keep", out=log, err=log, env=cluster.environment, cwd=ROOT)
-    wait_until(lambda: model.asked >= COUNT // 3, "a third of the questions")
+    wait_for_progress(cluster, model)
     killed.kill()
     killed.wait(PATIENCE_S)
+    data.with_name("killed").touch()
     model.settle()
     [run] = cluster.json("runs", "list")
     assert run["standing"] == "interrupted"

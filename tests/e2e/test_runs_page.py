@@ -94,6 +94,7 @@ def test_rows_are_found_opened_and_read_as_text(address, page, complaints):  # n
     expect(rows(page)).to_contain_text("ValueError: no answer")
     page.get_by_label("failed only").uncheck()
     page.get_by_label("Search all rows").fill("ONERROR")
+    expect(rows(page).first).to_contain_text("what is 5?")  # the previous filter also left one row
     expect(rows(page)).to_have_count(1)
     rows(page).click()
     expect(page.locator("#row-parts")).to_contain_text(MARKUP)

@@ -10,7 +10,7 @@ import signal
 import stat
 import subprocess
 import sys
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -43,8 +43,12 @@ def in_all_forms(secret: bytes) -> set[bytes]:
 
 
 def written(folder: Path, without: set[Path]) -> dict[str, bytes]:
-    files = (path for path in folder.rglob("*") if path.is_file() and path not in without)
-    return {str(path.relative_to(folder)): path.read_bytes() for path in files}
+    contents = {}
+    for path in folder.rglob("*"):
+        if path.is_file() and path not in without:
+            with suppress(FileNotFoundError):  # a running node renamed its temporary file
+                contents[str(path.relative_to(folder))] = path.read_bytes()
+    return contents
 
 
 def run_cli(cluster: Cluster, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
@@ -120,7 +124,7 @@ def test_key_is_created_used_rotated_and_never_shown(cluster: Cluster) -> None:
 
     secrets += [key.secret for key in load_keys(first).keys]
     shown = {
-        f"{node.ready['name']}{path}": httpx.get(f"http://{node.http}{path}").content
+        f"{node.ready['name']}{path}": httpx.get(f"http://{node.http}{path}", timeout=PATIENCE_S).content
         for node in (a, b)
         for path in PATHS
     }

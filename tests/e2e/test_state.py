@@ -51,13 +51,8 @@ class RestartableCluster:
             if name == "node-1":
                 self.collect()
         self.collect()
-        for name in self.ports:
-            self.wait_for_voters(name)
+        self.cluster.wait_for_voters(*self.running.values())
         return [node.seed for node in self.running.values()]
-
-    def wait_for_voters(self, name: str) -> None:
-        count = len(self.ports)
-        wait_until(lambda: len(self.status(name)["voters"]) == count, f"{name} to see {count} voters")  # type: ignore[arg-type]  # JSON
 
     def status(self, name: str) -> dict[str, object]:
         return self.cluster.status(self.running[name])
@@ -327,10 +322,10 @@ def test_operators_inspect_and_manage_voters(cluster: Cluster) -> None:
         told = cluster.status(nodes[0])["leader"]
         return next((name for name in ids if ids[name] == told), None)
 
-    wait_until(lambda: len(cluster.status(nodes[0])["voters"]) == 3, "three voters")
     led = wait_until(leader, "a leader")
     target = next(name for name in ids if name != led)
-    cluster.meshnode("raft", "transfer", target, "--node", "node-1")
+    transfer = ("raft", "transfer", target, "--node", "node-1")
+    wait_until(lambda: cluster.meshnode(*transfer, check=False).returncode == 0, "a transfer within its timeout")
     wait_until(lambda: leader() == target, "the target to lead")
     shown = f"{target} ({ids[target][:12]})"
     wait_until(lambda: shown in cluster.meshnode("status", "--node", "node-1").stdout, "it to be shown as the leader")

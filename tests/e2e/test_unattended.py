@@ -25,6 +25,7 @@ from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode, get
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
 from tests.ports import free_base
+from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process control"),
@@ -140,7 +141,12 @@ class Hosts:
         return self.rng.choice(list(self.nodes.values()))
 
     def some_worker(self) -> int:
-        return int(self.rng.choice(get(self.some_node().http, "/health")["components"]["workers"]["workers"])["pid"])
+        node = self.some_node()
+
+        def started() -> list[int]:
+            return [one["pid"] for one in get(node.http, "/health")["components"]["workers"]["workers"] if one["pid"]]
+
+        return int(self.rng.choice(wait_until(started, "a started worker")))
 
     def worker_dies(self) -> None:
         os.kill(self.some_worker(), signal.SIGKILL)

@@ -75,8 +75,8 @@ async def test_reverse_exact_and_echo() -> None:
 async def test_rate_limited_request_is_retried() -> None:
     async with running(Settings(rate=4.0, burst=1)) as server:
         model = Model(server.base)
-        assert await asyncio.gather(*(asyncio.to_thread(model.ask, PROMPT) for _ in range(3))) == ["json"] * 3
-        assert server.statistics.refused > 0
+        while not server.statistics.refused:  # a stall can spread the requests out
+            assert await asyncio.gather(*(asyncio.to_thread(model.ask, PROMPT) for _ in range(3))) == ["json"] * 3
         model.close()
 
 

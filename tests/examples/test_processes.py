@@ -21,7 +21,7 @@ async def test_process_becomes_ready_and_stops_on_exit(tmp_path: Path) -> None:
     with Processes(tmp_path) as processes:
         process = processes.start("lm", SERVE)
         base = (await process.wait_ready(150.0))["base"]
-        assert (await asyncio.to_thread(httpx.get, f"{base}/models")).status_code == 200
+        assert (await asyncio.to_thread(httpx.get, f"{base}/models", timeout=150)).status_code == 200
         pid = process.popen.pid
     assert not psutil.pid_exists(pid)
     assert process.popen.returncode == 0

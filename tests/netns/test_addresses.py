@@ -58,7 +58,9 @@ def test_host_detects_its_advertised_address(hosts: Lab) -> None:
     for name in "bc":
         hosts.wait_started(name)
     wait_until(hosts.converged, "the three hosts to meet")
-    assert addresses(hosts, "c") == {name: f"{ADDRESS[name]}:{PORT}" for name in NAMES}
+    assert {name: one["address"] for name, one in hosts.members("c").items()} == {
+        name: f"{ADDRESS[name]}:{PORT}" for name in NAMES
+    }
 
 
 def test_seed_advertising_loopback_is_rejected_with_a_hint(hosts: Lab) -> None:
@@ -92,8 +94,8 @@ def test_hosts_with_ipv6_addresses_alone_meet_and_agree(hosts: Lab) -> None:
         for name in ("b", "c"):
             hosts.wait_started(name)
         wait_until(hosts.converged, "the three hosts to meet")
-        for name in NAMES:
-            assert addresses(hosts, name) == {other: f"[{IPV6[other]}]:{PORT}" for other in NAMES}
+        expected = {name: f"[{IPV6[name]}]:{PORT}" for name in NAMES}
+        wait_until(lambda: all(addresses(hosts, name) == expected for name in NAMES), "the IPv6 addresses")
         agree(hosts, "b", "c")
         wait_until(lambda: hosts.doctor_passes("c", f"[{IPV6['a']}]:{PORT}"), "the doctor to reach it, too")
     finally:
@@ -190,7 +192,7 @@ def test_a_wrong_advertised_address_is_replaced_by_a_relay_and_diagnosed(hosts: 
     hosts.wait_started("a")
     hosts.start("b", "a", advertise="10.77.0.77")  # unassigned
     hosts.wait_started("b")
-    assert hosts.members("a")["b"]["outbound_only"]
+    wait_until(lambda: hosts.members("a").get("b", {}).get("outbound_only"), "a to know that b is outbound-only")
     here = check(hosts, "b: network", "b")
     assert "a cannot connect to this node on TCP 10.77.0.77:7701" in here["found"]
     assert "--advertise" in here["advice"]

@@ -25,7 +25,8 @@ def four(tmp_path: Path) -> Iterator[Lab]:
         lab.environment |= {
             "MESHNODE_APP": "tests.meshnode.optimisation.demos.app:app",
             "MESHNODE_WORKERS": "1",
-            "DEMOS_DELAY_S": "0.05",  # so that the cut comes before the decision
+            "DEMOS_DELAY_S": "0.05",
+            "DEMOS_HOLD": str(tmp_path / "hold"),
         }
         lab.start_all()
         yield lab
@@ -58,20 +59,24 @@ class SelectCommand:
 
 def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
     held = 0
+    hold = four.folder / "hold"
 
     def begun() -> SelectCommand | None:
         nonlocal held
         held += 1
+        hold.touch()  # delays scoring, so that the cut comes before the decision
         choosing = SelectCommand(four, "a", 8, held)
         wait_until(lambda: re.search("candidates: |selecting locally: ", choosing.stderr()), "a to begin")
         if "selecting locally: " not in choosing.stderr():
             return choosing
+        hold.unlink()
         choosing.result()  # not all programs were known there yet
         return None
 
     within_a = wait_until(begun, "a round of four", PATIENCE_S)
     for host in ("a", "b"):
         four.cut_both_ways(host, "c", "d")
+    hold.unlink()
     within_c = SelectCommand(four, "c", 8)
     for side in (within_a.result(), within_c.result()):
         assert side["decided"] == "local"

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import meshnode
 
 app = meshnode.App()
 DELAY_S = float(os.environ.get("DEMOS_DELAY_S", "0"))  # of each run
+HOLD = os.environ.get("DEMOS_HOLD")  # runs with demos wait while this file exists
 COLOURS = {"apple": "red", "leaf": "green", "sky": "blue", "sun": "yellow"}
 
 
@@ -32,6 +34,8 @@ def colour() -> Callable[..., dict[str, Any]]:
 
     def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
         time.sleep(DELAY_S)
+        while HOLD and state and Path(HOLD).exists():
+            time.sleep(0.01)
         thing = inputs["text"].split()[-1]
         for demo in (state or {}).get("demos", ()):
             if demo["text"].split()[-1] == thing:
