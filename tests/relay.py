@@ -3,7 +3,7 @@
     async with TcpRelay("tcp://127.0.0.1:7701", delay_s=0.01, bytes_per_s=10e6) as relay:
         a.set_peer("b", {"inference": relay.address})
         relay.cut()      # every connection is lost, none is let in
-        relay.mend()
+        relay.heal()
 
 Benchmarks run it as a separate process: `python -m tests.relay DELAY_S '{"inference": "tcp://…", …}'` prints
 the proxied addresses, with a one-way delay of DELAY_S.
@@ -62,7 +62,7 @@ class TcpRelay:
         for task in self._tasks:
             task.cancel()
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Accept connections again."""
         self._is_cut = False
 

@@ -81,7 +81,7 @@ async def test_cut_drops_connections_until_restored() -> None:
         refused, late = await connect(relay)
         with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
             await asyncio.wait_for(refused.readexactly(1), 60)
-        relay.mend()
+        relay.heal()
         again, third = await connect(relay)
         third.write(b"y")
         assert await asyncio.wait_for(again.readexactly(1), 60) == b"y"

@@ -57,7 +57,7 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
 
 
 class Begin(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Load the app at `location` with `path` as sys.path, and run up to `threads` tasks at once as worker `name`.
+    """Load the app at `location` with `path` as sys.path, and run up to `threads` tasks concurrently as worker `name`.
 
     secrets: the node's, which the worker redacts in its errors and its output.
     """

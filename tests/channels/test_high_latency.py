@@ -46,7 +46,7 @@ async def test_coordination_survives_a_cut_of_the_link(zeromq: Mesh) -> None:
                 relay.cut()
             if body == b"40":
                 await asyncio.sleep(0)
-                relay.mend()
+                relay.heal()
         await asyncio.wait_for(asyncio.gather(*casts), 60)
     assert taken == sent  # each once, in order
 

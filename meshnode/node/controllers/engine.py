@@ -40,7 +40,7 @@ log = structlog.get_logger("meshnode.controllers")
 class _Tuning(msgspec.Struct):
     """A parameter, its controllers and its pending decision."""
 
-    knob: TunableParameter
+    parameter: TunableParameter
     controllers: tuple[Controller, ...]
     note: str = ""  # why the configured value holds
     held_until: float = 0.0
@@ -84,12 +84,12 @@ class TuningEngine:
         acted = self.mode_of(kind).mode == "act"
         self._settings[kind] = settings
         for tuning in self._tunings.values():
-            if tuning.knob.kind != kind:
+            if tuning.parameter.kind != kind:
                 continue
             tuning.note, tuning.held_until = "", 0.0
             self._drop(tuning, "the controller was reconfigured")
             if acted and settings.mode != "act":
-                self._set(tuning, tuning.knob.fixed, f"the controller was set to {settings.mode}", now_s)
+                self._set(tuning, tuning.parameter.fixed, f"the controller was set to {settings.mode}", now_s)
 
     # Evaluation.
 
@@ -109,20 +109,20 @@ class TuningEngine:
     def evaluate(self, name: str, facts: Facts, now_s: float) -> None:
         """Evaluate one parameter."""
         tuning = self._tunings.get(name)
-        if tuning is None or (settings := self.mode_of(tuning.knob.kind)).mode == "off":
+        if tuning is None or (settings := self.mode_of(tuning.parameter.kind)).mode == "off":
             return
         self._measure(tuning, facts, now_s)
-        value = tuning.knob.read()
+        value = tuning.parameter.read()
         answers = [one.observe(facts, value, now_s) for one in tuning.controllers]
         acts = settings.mode == "act"
         proposals = [one for one in answers if isinstance(one, Proposal) and (acts or not one.is_trial)]
         holds = [one for one in answers if isinstance(one, UseConfiguredValue)]
         if now_s < tuning.held_until:
             return
-        if acts and (allowed := tuning.knob.clamp(value, settings)) not in (None, value):
+        if acts and (allowed := tuning.parameter.clamp(value, settings)) not in (None, value):
             assert allowed is not None
             self._drop(tuning, "its bounds changed")
-            self._set(tuning, allowed, "its bounds are {} to {}".format(*tuning.knob.bounds(settings)), now_s)
+            self._set(tuning, allowed, "its bounds are {} to {}".format(*tuning.parameter.bounds(settings)), now_s)
             return
         if len({_direction(value, one.after) for one in proposals}) > 1:
             tuning.held_until = now_s + DISAGREE_HOLD_S
@@ -145,7 +145,7 @@ class TuningEngine:
             if proposal is None or proposal.after == value or _direction(value, proposal.after) == direction:
                 return  # the effect of the last change is being measured
             self._drop(tuning, "reversed before its effect was known")
-        after = None if proposal is None else tuning.knob.clamp(proposal.after, settings)
+        after = None if proposal is None else tuning.parameter.clamp(proposal.after, settings)
         if proposal is not None and (cooldown := self._cooldown(tuning, proposal.after, now_s)) is not None:
             left = _format_duration(cooldown.until - now_s)
             tuning.note = (
@@ -174,7 +174,7 @@ class TuningEngine:
         decision.state, decision.at = "measured", now_s
         self.decisions.write(decision)
         try:
-            tuning.knob.write(decision.after)
+            tuning.parameter.write(decision.after)
         except MeshError as error:
             self._undone(decision, f"could not be applied: {error}", now_s + COOLDOWN_S)
             tuning.decision = tuning.proposal = None
@@ -198,8 +198,8 @@ class TuningEngine:
         tuning.proposal = tuning.decision = None
         if is_broken:
             assert mean is not None
-            before = tuning.knob.clamp(decision.before, self.mode_of(tuning.knob.kind))
-            _write(tuning.knob, decision.before if before is None else before)
+            before = tuning.parameter.clamp(decision.before, self.mode_of(tuning.parameter.kind))
+            _write(tuning.parameter, decision.before if before is None else before)
             self._undone(
                 decision,
                 f"{proposal.figure} was {mean:.3g}, not {proposal.expected:.3g} as expected",
@@ -211,23 +211,23 @@ class TuningEngine:
     def _hold(self, tuning: _Tuning, reason: str, now_s: float) -> None:
         """Fall back to the configured value and record the reason."""
         tuning.note = f"using the configured value: {reason}"
-        settings = self.mode_of(tuning.knob.kind)
+        settings = self.mode_of(tuning.parameter.kind)
         if settings.mode == "act":
-            fixed = tuning.knob.clamp(tuning.knob.fixed, settings)
-            self._set(tuning, tuning.knob.fixed if fixed is None else fixed, tuning.note, now_s)
+            fixed = tuning.parameter.clamp(tuning.parameter.fixed, settings)
+            self._set(tuning, tuning.parameter.fixed if fixed is None else fixed, tuning.note, now_s)
 
     def _set(self, tuning: _Tuning, after: Value, reason: str, now_s: float) -> None:
         """Set a parameter without measuring the effect."""
-        value = tuning.knob.read()
+        value = tuning.parameter.read()
         if value != after:
             given = Proposal(after=after, reason=reason, figure="", was=0.0, expected=0.0)
             decision = self._new_decision(tuning, given, value, after, "kept", now_s)
             self.decisions.write(decision)
-            _write(tuning.knob, after)
+            _write(tuning.parameter, after)
 
     def _cooldown(self, tuning: _Tuning, value: Value, now_s: float) -> Decision | None:
         """Return the undone decision whose cooldown blocks this value, if any."""
-        undone = (one for one in self.decisions if one.until > now_s and one.knob == tuning.knob.name)
+        undone = (one for one in self.decisions if one.until > now_s and one.knob == tuning.parameter.name)
         return next((one for one in undone if one.is_repeated_by(value)), None)
 
     def _new_decision(
@@ -236,8 +236,8 @@ class TuningEngine:
         return Decision(
             number=self.decisions.new_number(),
             at=now_s,
-            kind=tuning.knob.kind,
-            knob=tuning.knob.name,
+            kind=tuning.parameter.kind,
+            knob=tuning.parameter.name,
             before=before,
             after=after,
             reason=proposal.reason,
@@ -270,7 +270,7 @@ class TuningEngine:
             raise InvalidInput(f"decision {number} was already undone: {decision.outcome or 'it expired'}")
         later = [one for one in self.decisions if one.knob == decision.knob and one.number > number]
         if decision.state != "advised":
-            tuning.knob.write(decision.before)
+            tuning.parameter.write(decision.before)
             for one in later:
                 if one.state in ("measured", "kept"):
                     self._end(one, "undone", f"the earlier decision {number} was undone")
@@ -312,7 +312,7 @@ class TuningEngine:
         return [self._described(tuning) for _, tuning in sorted(self._tunings.items())]
 
     def _described(self, tuning: _Tuning) -> dict[str, Any]:
-        parameter, settings = tuning.knob, self.mode_of(tuning.knob.kind)
+        parameter, settings = tuning.parameter, self.mode_of(tuning.parameter.kind)
         least, most = (None, None) if parameter.choices else parameter.bounds(settings)
         return {
             "knob": parameter.name,

@@ -133,7 +133,7 @@ async def test_a_member_reports_a_lost_relay_and_returns_after_being_declared_de
         await until(lambda: box.directory.get(server.node_id).state == "dead", "the box to give up")
         assert box.health()["network"]["status"] == "degraded"
         assert f"TCP {endpoint_of(forwarder)}" in box.health()["network"]["problem"]
-        forwarder.mend()
+        forwarder.heal()
         await all_alive(server, box)
         await request(server, box, "inference")
 

@@ -117,7 +117,7 @@ async def test_histories_are_linearizable_while_redis_is_killed_and_links_break(
             relay.cut()
             await asyncio.to_thread(own_redis.kill)
             await asyncio.to_thread(own_redis.start)
-            relay.mend()
+            relay.heal()
         await operating
     assert is_linearizable(history, initial=0), f"seed {seed}: {history}"
 
@@ -164,7 +164,7 @@ async def test_a_link_that_breaks_loses_nothing(redis_server: RedisServer, conne
             await near.set("n", value)
         with pytest.raises(meshnode.NoLeader, match="it can't be reached; is it running"):
             await set_until_decided(away, -1)
-        relay.mend()
+        relay.heal()
         await away.get("n", consistency="linearizable")
         assert [change.value for change in watch.take()] == list(range(1, 50))
 
