@@ -74,11 +74,13 @@ class Models(BaseHTTPRequestHandler):
     """`big` says yes. The others say no, and are cut off."""
 
     calls = Counter()  # noqa: RUF012 - shared by all requests
+    lock = threading.Lock()
 
     def do_POST(self):
         raw = self.rfile.read(int(self.headers["content-length"]))
         request = json.loads(raw)
-        Models.calls[request["model"]] += 1
+        with Models.lock:
+            Models.calls[request["model"]] += 1
         text, reason = ("yes", "stop") if request["model"] == "big" else ("no", "length")
         if b"<answer>" in raw or b"## answer" in raw:  # DSPy's adapters
             text = f"<answer>{text}</answer>" if b"<answer>" in raw else f"[[ ## answer ## ]]\n{text}"
