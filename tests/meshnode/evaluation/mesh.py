@@ -6,7 +6,6 @@ import asyncio
 import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,8 +17,8 @@ from meshnode.evaluation.metric_arguments import Fields
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member, MemberChange, MemberState, Mesh
-from tests import waiting
 from tests.meshnode.instant_state import InstantState
+from tests.waiting import TURNS_S
 
 Program = Callable[[dict[str, Any]], Any]
 Answer = Callable[[RunTask], Awaitable[TaskReply]]
@@ -194,5 +193,8 @@ def rows(result: EvaluationResult) -> list[tuple[Any, ...]]:
     return [(row.index, row.score, row.prediction, row.error and row.error.type) for row in result.results]
 
 
-#: Conditions here become true within a few loop iterations.
-until = partial(waiting.until, every_s=0.0)
+async def until(condition: Callable[[], Any]) -> None:
+    """Check a condition in every loop iteration. A whole evaluation could pass during a longer pause."""
+    async with asyncio.timeout(TURNS_S):
+        while not condition():  # noqa: ASYNC110 - the stand-in has no events
+            await asyncio.sleep(0)

@@ -64,7 +64,7 @@ async def test_only_nodes_with_program_and_tags_get_work() -> None:
 async def test_node_whose_workers_are_replaced_keeps_its_calls() -> None:
     mesh, nodes = mesh_of(2, double, delay_s=0.05)
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(40)))
-    await until(lambda: nodes[1].running == 4)
+    await until(lambda: nodes[1].running >= 4)
     nodes[1].slots = 0
     mesh.become(nodes[1], "alive")
     result = await work

@@ -19,5 +19,6 @@ def seeded_jitter() -> Iterator[None]:
 
 @pytest.fixture
 def equal_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop the clock of the endpoint statistics, so that a stall of this process makes no server look slow."""
-    monkeypatch.setattr("meshnode.models.endpoint_statistics.monotonic", lambda: 0.0)
+    """Stop the routing clocks, so that a stall of this process makes no server look slow and no reported load old."""
+    for module in ("endpoint_statistics", "remote_endpoints"):
+        monkeypatch.setattr(f"meshnode.models.{module}.monotonic", lambda: 1.0)

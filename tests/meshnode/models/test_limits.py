@@ -192,7 +192,8 @@ async def test_removing_a_manual_limit_keeps_the_configured_limit_and_spend() ->
             for asked in (nodes[0], nodes[2]):  # one that offers the model, and one that does not
                 await asked.models.limits.set("model gpt", Rules(requests=500, money=9 * NANO))
                 assert await end(asked.mesh, "model gpt") == Rules(money=5 * NANO)
-            (period,) = nodes[2].models.limits.ledger.get("model gpt").periods.values()
+            ledger = nodes[2].models.limits.ledger
+            (period,) = await until(lambda: ledger.get("model gpt").periods.values(), "the spend")
             assert period.held() >= 13_000
 
 

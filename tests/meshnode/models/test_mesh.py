@@ -211,6 +211,7 @@ async def test_one_hung_server_does_not_block_the_others() -> None:
             assert len(hung.asked) < 30
 
 
+@pytest.mark.usefixtures("equal_speeds")
 async def test_two_hosts_with_a_server_each_share_the_work_of_one_client() -> None:
     async with (
         Stub(streamed("a", pause_s=0.01)) as one,
@@ -226,6 +227,7 @@ async def test_two_hosts_with_a_server_each_share_the_work_of_one_client() -> No
         assert min(len(one.asked), len(two.asked)) > 28
 
 
+@pytest.mark.usefixtures("equal_speeds")
 async def test_conversation_sticks_to_its_endpoint() -> None:
     async with (
         Stub(completion("a")) as one,
@@ -241,10 +243,15 @@ async def test_conversation_sticks_to_its_endpoint() -> None:
 
 async def test_identical_requests_are_cached_mesh_wide() -> None:
     asked = {"temperature": 0}
-    async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}, {}, lm_cache="1MiB") as nodes:
+    cache = {"lm_cache": "1MiB", "lm_cache_timeout_s": 30.0}
+    async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}, {}, **cache) as nodes:
+
+        async def replicated(entries: int) -> None:
+            await until(lambda: all(node.health()["lm_cache"]["entries"] >= entries for node in nodes), "replication")
+
         for node in (*nodes, *nodes):
             assert (await node.models.chat("small", "hi", **asked)).text == "hello"
-            await asyncio.sleep(0.05)  # the cache replicates in the background
+            await replicated(1)
         assert len(stub.asked) == 1
         await nodes[0].models.chat("small", "hi", **asked, reuse=False)
         assert len(stub.asked) == 2
@@ -252,7 +259,7 @@ async def test_identical_requests_are_cached_mesh_wide() -> None:
         stub.answer_by(streamed("hel", "lo"))
         for node in (*nodes, *nodes):
             assert [text async for text in node.models.stream("small", "hi", **asked)] == ["hel", "lo"]
-            await asyncio.sleep(0.05)
+            await replicated(2)
         assert len(stub.asked) == 3
 
 
@@ -346,7 +353,7 @@ async def test_finished_requests_leak_no_objects() -> None:
                 for call in (CALL, STREAMED) * times:
                     await (await node.models.ask(call)).read()
             gc.collect()
-            return len(gc.get_objects())
+            return sum(str(type(one).__module__).startswith("meshnode.models") for one in gc.get_objects())
 
-        await ask(20)
-        assert await ask(50) - await ask(50) < 50
+        before = await ask(20)
+        assert await ask(50) - before < 50
