@@ -173,7 +173,7 @@ class _PendingExample:
     options: TaskOptions | None
     reply: TaskReply | None = None
     prediction: Any = None
-    troubles: dict[str, str] = field(default_factory=dict)  # retryable errors, by node
+    node_errors: dict[str, str] = field(default_factory=dict)  # retryable errors, by node
 
 
 class Evaluation:
@@ -210,7 +210,7 @@ class Evaluation:
             self,
             tick_s=limits.tick_s,
             retry_timeouts=settings.retry_timeouts,
-            ask=self._request,
+            request=self._request,
             pace=settings.pace,
         )
         self._scorer = Scorer(settings.metric, self._finish)
@@ -221,7 +221,7 @@ class Evaluation:
         options = replace_in(options, is_pinned=settings.pinned is not None)
         self._options = options if settings.run_id or options != TaskOptions() else None
         self._pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
-        self._fleet = NodeTracker(
+        self._nodes = NodeTracker(
             mesh,
             program,
             self._plan,
@@ -233,11 +233,11 @@ class Evaluation:
             needs_options=needs_options,
         )
         self._outages = OutageRetries()
-        self._tally = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
+        self._rows = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
         self._total = settings.total if settings.total is not None else size_of(examples)
         if self._total is not None:
             self._total = min(self._total, settings.limit or self._total)
-        self._conditions = self._tally.statistics.conditions
+        self._conditions = self._rows.statistics.conditions
         self._cost_usd: float | None = None
         self._pending: dict[int, _PendingExample] = {}
         self._task_context = TaskContext()
@@ -255,9 +255,9 @@ class Evaluation:
         helpers: list[asyncio.Task[None]] = []
         try:
             await self._task_context.ready()
-            self._fleet.open()
-            waits = report_wait_reasons(self._mesh, lambda: self._tally.done, self._contention_reason, self._wait_for)
-            for helper in (self._read(), self._tick_loop(), self._fleet.follow(), waits, self._poll_spend()):
+            self._nodes.open()
+            waits = report_wait_reasons(self._mesh, lambda: self._rows.done, self._contention_reason, self._wait_for)
+            for helper in (self._read(), self._tick_loop(), self._nodes.follow(), waits, self._poll_spend()):
                 helpers.append(self._loop.create_task(helper))
                 helpers[-1].add_done_callback(self._helper_ended)
             await self._done
@@ -271,7 +271,7 @@ class Evaluation:
             self._scorer.close()
             if self._settings.run_id:
                 self._spent = await spent_on(self._mesh, self._settings.run_id)
-                self._cost_usd = await self._tally.statistics.take_cost_usd(self._spent)
+                self._cost_usd = await self._rows.statistics.take_cost_usd(self._spent)
             if self._journal is not None:
                 failed = self._done.done() and not self._done.cancelled() and self._done.exception() is not None
                 await self._journal.close(None if failed else self.result())
@@ -291,10 +291,10 @@ class Evaluation:
     def result(self) -> EvaluationResult:
         """Return the result so far."""
         ended = self._done.done() and not self._done.cancelled() and self._done.exception() is None
-        unable = {self._fleet.names[node]: hide_in_text(str(why)) for node, why in self._executor.unable.items()}
-        result = self._tally.result(
+        unable = {self._nodes.names[node]: hide_in_text(str(why)) for node, why in self._executor.unable.items()}
+        result = self._rows.result(
             self._loop.time(),
-            self._fleet.mode,
+            self._nodes.mode,
             retries=self._plan.retries + self._outages.retries,
             hedges=self._plan.hedges,
             complete=ended and self._done.result(),
@@ -329,7 +329,7 @@ class Evaluation:
                         )
                     row, finished = finished[0], await anext(earlier, None)
                     if row.error is None or not self._settings.retry_failed:
-                        self._tally.resumed += 1
+                        self._rows.resumed += 1
                         self._conditions.add((UNRECORDED,) if row.facts is None else row.facts)
                         self._accept(row, digest_of(packed))
                         continue
@@ -344,7 +344,7 @@ class Evaluation:
     def _has_room(self) -> bool:
         window = max(self._settings.window, 4 * max(self._plan.slots, self._plan.in_flight))
         ahead = max(READ_AHEAD, 2 * self._plan.slots)
-        return self._plan.waiting < ahead and self._admitted < self._tally.next_index + window
+        return self._plan.waiting < ahead and self._admitted < self._rows.next_index + window
 
     async def _tick_loop(self) -> None:
         report_at = self._loop.time()
@@ -366,13 +366,13 @@ class Evaluation:
         if self._on_progress is not None:
             run = None if self._journal is None else self._journal.run_id
             retries = self._plan.retries + self._outages.retries
-            progress = self._tally.progress(self._loop.time(), self._total, retries, run=run)
-            waiting = self._fleet.wait_reason or self._outages.reason or self._waiting
+            progress = self._rows.progress(self._loop.time(), self._total, retries, run=run)
+            waiting = self._nodes.wait_reason or self._outages.reason or self._waiting
             scored = self._settings.metric != NO_METRIC
             self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent, scored=scored))
 
     def _contention_reason(self) -> str | None:
-        names = sorted(self._fleet.names[node] for node in self._plan.crowded())
+        names = sorted(self._nodes.names[node] for node in self._plan.crowded())
         if not names:
             return None
         more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
@@ -409,7 +409,7 @@ class Evaluation:
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
         pending = self._pending[send.index]
-        self._fleet.wait_reason = None
+        self._nodes.wait_reason = None
         errors = [reply.error, *(reply.scores.errors.values() if reply.scores is not None else ())]
         if spent := next(filter(None, (used_up(error.message) for error in errors if error is not None)), None):
             if self._ending is None:  # all later examples would fail too
@@ -424,7 +424,7 @@ class Evaluation:
         pause = pause_s(reply)
         if pause is None or reply.error is None:
             return None
-        pending.troubles[self._fleet.names[send.node]] = f"{reply.error.type}: {reply.error.message}"
+        pending.node_errors[self._nodes.names[send.node]] = f"{reply.error.type}: {reply.error.message}"
         return HostFailure(pause_s=pause)
 
     async def _end_with(self, spent: BudgetUsedUp) -> None:
@@ -439,10 +439,10 @@ class Evaluation:
         """Accept and score the reply that `judge` stored for this call."""
         pending = self._pending[index]
         assert pending.reply is not None, "a reply must be stored before it is counted"
-        name = self._fleet.names[node]
+        name = self._nodes.names[node]
         if pending.reply.error is None:
-            self._warn_of_failing_nodes(pending.troubles, name)
-        self._tally.ran(pending.reply.version, name)
+            self._warn_of_failing_nodes(pending.node_errors, name)
+        self._rows.ran(pending.reply.version, name)
         self._scorer.score(index, pending.example, pending.reply, pending.prediction, name)
 
     def fail(self, failed: Fail) -> None:
@@ -455,11 +455,11 @@ class Evaluation:
         error = TaskError(type(failed.reason).__name__, what)
         if isinstance(failed.reason, MeshTimeout) and (self._waiting or "").startswith(SERVER_FAILING):
             error = TaskError(error.type, f"{failed.reason}; it was {self._waiting}", code=MeshTimeout.code)
-        self._finish(Row(failed.index, 0.0, None, error, self._fleet.names[failed.node]))
+        self._finish(Row(failed.index, 0.0, None, error, self._nodes.names[failed.node]))
 
     def starve(self, starved: Starved) -> None:
         """Handle a lack of nodes: fall back to local workers, keep waiting, or abort."""
-        if (error := self._fleet.starved(starved, self._tally.done, self._loop.time())) is not None:
+        if (error := self._nodes.starved(starved, self._rows.done, self._loop.time())) is not None:
             self._abort(error)
 
     def lose(self, stuck: Stuck) -> None:
@@ -477,10 +477,10 @@ class Evaluation:
             return asyncio.wait_for(self._local(task), within_s)
         return self._mesh.request(node, task, timeout_s=within_s)
 
-    def _warn_of_failing_nodes(self, troubles: Mapping[str, str], other: str) -> None:
-        for name in troubles.keys() - self._warned - {other}:
+    def _warn_of_failing_nodes(self, node_errors: Mapping[str, str], other: str) -> None:
+        for name in node_errors.keys() - self._warned - {other}:
             self._warned.add(name)
-            what = " ".join(troubles[name].split())[:300]
+            what = " ".join(node_errors[name].split())[:300]
             log.warning(f"{name} fails where {other} succeeds, so it will get less work: {what}")
 
     # -- rows ---------------------------------------------------------------------------------------------------------
@@ -519,12 +519,12 @@ class Evaluation:
                 self._abort(raised)
 
     def _accept(self, row: Row, digest: bytes) -> None:
-        self._tally.accept(row, digest)
+        self._rows.accept(row, digest)
         self._room.set()
         self._maybe_done()
 
     def _maybe_done(self) -> None:
-        if self._read_all and self._tally.done == self._admitted and not self._done.done():
+        if self._read_all and self._rows.done == self._admitted and not self._done.done():
             self._done.set_result(True)
 
     def _helper_ended(self, helper: asyncio.Task[None]) -> None:

@@ -86,7 +86,7 @@ class _Writer:
         self._run_id = run_id
         self._pending: deque[tuple[Finished, bool]] = deque()  # (row, whether it has a prediction to score)
         self._batch: list[Finished] = []
-        self._tally = RowAggregator(keep=False, on_row=None, now=time.monotonic())
+        self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
 
     def inputs(self, rows: Iterable[Finished]) -> Iterator[dict[str, str]]:
         has_any = False
@@ -110,15 +110,15 @@ class _Writer:
         for finished, _ in self._pending:
             self._add(finished)
         self._store.add_finished(self._run_id, self._batch)
-        result = self._tally.result(
+        result = self._rows.result(
             time.monotonic(), "local", retries=0, hedges=0, complete=source.state == "done", run=self._run_id
         )
         return replace(result, cost_usd=(source.summary or {}).get("cost_usd"))  # of the predictions
 
     def _add(self, finished: Finished) -> None:
-        row = replace(to_row(finished, 0, with_prediction=False), index=self._tally.done)  # the source may have gaps
-        self._tally.statistics.conditions.add(row.facts or ())
-        self._tally.accept(row, finished.digest)
+        row = replace(to_row(finished, 0, with_prediction=False), index=self._rows.done)  # the source may have gaps
+        self._rows.statistics.conditions.add(row.facts or ())
+        self._rows.accept(row, finished.digest)
         self._batch.append(finished)
         if len(self._batch) >= PAGE:
             self._store.add_finished(self._run_id, self._batch)

@@ -1,6 +1,6 @@
 """Executes a plan on a mesh: sends tasks, feeds back their results, and reports outcomes to the owner.
 
-    Plan -> Send -> Mesh.request, or `ask` -> reply -> TaskOwner.judge -> Plan -> Count, Fail, ... -> TaskOwner
+    Plan -> Send -> Mesh.request, or `request` -> reply -> TaskOwner.judge -> Plan -> Count, Fail, ... -> TaskOwner
 
 Evaluations and individual DSPy calls share this executor, so they handle slow, lost and rejected calls alike.
 Everything runs on the event loop.
@@ -103,8 +103,8 @@ class _Call:
 class PlanExecutor:
     """Performs a plan's effects. `unable` maps node ids to why they cannot run the program.
 
-    tick_s: the plan's tick. retry_timeouts: whether to retry timed-out examples elsewhere. ask: overrides how requests
-    are sent. pace: awaited before each send.
+    tick_s: the plan's tick. retry_timeouts: whether to retry timed-out examples elsewhere. request: overrides how
+    requests are sent. pace: awaited before each send.
     """
 
     def __init__(
@@ -115,10 +115,10 @@ class PlanExecutor:
         *,
         tick_s: float,
         retry_timeouts: bool,
-        ask: SendTask | None = None,
+        request: SendTask | None = None,
         pace: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._request = ask or (lambda node, task, within_s: mesh.request(node, task, timeout_s=within_s))
+        self._request = request or (lambda node, task, within_s: mesh.request(node, task, timeout_s=within_s))
         self._plan = plan
         self._owner = owner
         self._tick_s = tick_s

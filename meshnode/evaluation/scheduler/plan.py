@@ -86,7 +86,7 @@ class _Example:
     hedged: bool = False  # an example is hedged at most once
     avoid: set[str] = field(default_factory=set)  # nodes it failed at
     calls: list[int] = field(default_factory=list)  # in flight; more than one only while hedged
-    kept: tuple[int, str] | None = None  # (call, node) of the fallback reply
+    fallback: tuple[int, str] | None = None  # (call, node) of the fallback reply
 
 
 @dataclass(slots=True)
@@ -193,7 +193,7 @@ class Plan:
             return []
         example, node = held.example, held.node
         node.lacking, node.place = True, place or node.place
-        example.kept = call, node.name
+        example.fallback = call, node.name
         again = pause_ticks > 0 and bool(self._good) and example.sends < self._limits.max_attempts
         if again:
             node.refused(self._now, backoff_delay(pause_ticks, 1024 * pause_ticks, doublings=example.sends - 1))
@@ -333,10 +333,10 @@ class Plan:
         effects: list[Effect] = []
         waiting: list[tuple[int, _Example]] = []
         for index, example in self._retry_queue:
-            if example.kept is None or not example.avoid or self._has_untried_node(example):
+            if example.fallback is None or not example.avoid or self._has_untried_node(example):
                 waiting.append((index, example))
                 continue
-            call, node = example.kept
+            call, node = example.fallback
             effects.append(Count(call, index, node))
             for name in example.avoid & self._good & self._nodes.keys():
                 self._nodes[name].clear_backoff(self._now)
@@ -395,9 +395,9 @@ class Plan:
         if others:
             return choose(others, self._rng)
         # After a host-specific failure, also wait for nodes in backoff, since the same host would fail again.
-        kept = example.kept is not None
+        has_fallback = example.fallback is not None
         if any(
-            (node.able if kept else node.usable(self._now)) and node.name not in example.avoid
+            (node.able if has_fallback else node.usable(self._now)) and node.name not in example.avoid
             for node in self._nodes.values()
         ):
             return None

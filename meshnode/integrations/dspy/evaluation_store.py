@@ -45,21 +45,21 @@ class EvaluationRecord:
         self._settings = {MESH: mesh_id, **run_settings(metric, self._state), **autosave_settings()}
         self._settings |= {NAME: name} if name else {}
         self._name = getattr(metric, "__name__", "metric")
-        self._tally = RowAggregator(keep=False, on_row=None, now=time.monotonic())
+        self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
 
     def save(self, outcomes: Sequence[tuple[Any, Any, Any] | tuple[Any]], *, complete: bool) -> str:
         """Store (example, prediction, score) for each row, or (example,) if it failed. Returns the run's id."""
         facts, rows = tuple(self.observer.facts), []
-        self._tally.statistics.conditions.add(facts)
+        self._rows.statistics.conditions.add(facts)
         for index, (example, *scored) in enumerate(outcomes):
             row = self._scored(index, *scored) if scored else Row(index, 0.0, error=_FAILED)
             packed = pack(_serializable(example))
-            self._tally.accept(row, digest_of(packed))
+            self._rows.accept(row, digest_of(packed))
             metadata = RowMetadata(example=packed, at=time.time())
             rows.append(to_finished(replace(row, facts=() if index else facts), digest_of(packed), 0, metadata))
         store = Autosave()
         run_id = store.create_run(self._program, settings=self._settings).run_id
-        result = self._tally.result(time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run_id)
+        result = self._rows.result(time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run_id)
         summary = replace(result, nodes={}, truncated=min(self.observer.truncated, len(rows))).summary()
         if self._state is not None:
             store.checkpoint(run_id, 0, self._state)

@@ -72,7 +72,7 @@ class ForwardScheduler:
         self._limits = limits
         self._plan = Plan(limits, random.Random())
         self._executor = PlanExecutor(mesh, self._plan, self, tick_s=limits.tick_s, retry_timeouts=False)
-        self._fleet = NodeTracker(
+        self._nodes = NodeTracker(
             mesh, program, self._plan, self._executor.perform, distributed=True, tags={}, local_slots=0
         )
         self._numbers = itertools.count()
@@ -120,7 +120,7 @@ class ForwardScheduler:
     def _refresh_nodes(self, now: float) -> None:
         if now >= self._refreshed_at + REFRESH_EVERY_S:
             self._refreshed_at = now
-            self._fleet.refresh()
+            self._nodes.refresh()
 
     # Executor callbacks.
 
@@ -149,7 +149,7 @@ class ForwardScheduler:
         forward = self._forwards[index]
         assert forward.reply is not None, "a reply must be stored before it is counted"
         if forward.observer is not None:
-            forward.observer.add(*facts_of(forward.reply, self._fleet.names[node]))
+            forward.observer.add(*facts_of(forward.reply, self._nodes.names[node]))
             forward.observer.truncated += forward.reply.observed is not None and forward.reply.observed.truncated
         if not forward.outcome.done():
             forward.outcome.set_result(forward.reply)

@@ -33,7 +33,7 @@ class AbandonedRuns:
         """Forget a run that has ended."""
         self._marks.discard(mark)
 
-    async def guard(self, mark: str, ask: Callable[[], Awaitable[T]]) -> T:
+    async def guard(self, mark: str, request: Callable[[], Awaitable[T]]) -> T:
         """Await a request for a run. Raises InvalidInput as soon as the run is abandoned."""
         if mark in self._marks:
             raise self._error()
@@ -41,7 +41,7 @@ class AbandonedRuns:
             async with asyncio.timeout(None) as scope:
                 self._in_flight.setdefault(mark, set()).add(scope)
                 try:
-                    return await ask()
+                    return await request()
                 finally:
                     if (scopes := self._in_flight.get(mark)) is not None:
                         scopes.discard(scope)
