@@ -12,6 +12,7 @@ States are opaque here. Times and names come from the proposer, and are only sto
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -92,6 +93,9 @@ class Promotions:
 
     def __init__(self) -> None:
         self._records: dict[str, ProgramRecord] = {}
+
+    def __iter__(self) -> Iterator[tuple[str, ProgramRecord]]:
+        return iter(self._records.items())
 
     def of(self, program: str) -> ProgramRecord:
         """Return a program's record, which is empty if it was never promoted."""

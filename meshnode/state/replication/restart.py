@@ -34,7 +34,8 @@ SYNC_BACKOFF_S, SYNC_BACKOFF_MAX_S = 0.1, 5.0
 def replay_committed(machine: Machine, store: Store) -> bool:
     """Apply the entries known to be committed to a machine that holds the snapshot; return whether it is complete.
 
-    Entries after the hint may have been committed too. If they change a variable, limit or key, the state is unknown.
+    Entries after the hint may have been committed too. If they change a variable, limit, key or promotion, the state is
+    unknown.
     """
     if store.commit_hint is None:
         return False
@@ -65,7 +66,8 @@ def _apply(machine: Machine, first_index: int, entries: Sequence[Entry]) -> None
 
 def _enforced_state(machine: Machine) -> object:
     values = {variable.declaration.name: variable.value for variable in machine.variables}
-    return values, {name: account.rules for name, account in machine.ledger}, list(machine.api_keys)
+    rules = {name: account.rules for name, account in machine.ledger}
+    return values, rules, list(machine.api_keys), list(machine.promotions)
 
 
 class HintWriter:

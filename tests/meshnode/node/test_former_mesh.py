@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 import meshnode
+from consensus.machines.composite import Machine
+from consensus.machines.promotions import Promote
 from meshnode.cli import serve
 from meshnode.errors import JoinError
 from meshnode.node import former_mesh, reconnect
@@ -92,6 +94,13 @@ async def test_meshes_that_both_hold_state_never_merge(
     assert f"--seed {b.ready['gossip']}" in a.health()["membership"]["problem"]
     assert (alive(a), await a.variables.get("mine")) == ({"a"}, 1)
     assert a.mesh_id != b.mesh_id
+
+
+def test_a_founder_with_a_promoted_program_is_not_unused() -> None:
+    machine = Machine(verify=lambda *_: True)
+    assert former_mesh.holds_only_configuration(machine, ())
+    machine.promotions.apply(Promote("qa", b"state", "digest"))
+    assert not former_mesh.holds_only_configuration(machine, ())
 
 
 async def test_a_member_starts_without_its_seed_and_rejoins_later(nodes: Nodes, tmp_path: Path) -> None:

@@ -10,12 +10,15 @@ import httpx
 import pytest
 
 import meshnode
+from consensus.machines.composite import Machine
 from consensus.machines.ledger import Rules
+from consensus.machines.promotions import Promote
 from meshnode.cli import http_client
 from meshnode.core import state_freshness
 from meshnode.core.serialization import pack
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.state.replication.commit_hint import CommitHintFile
+from meshnode.state.replication.restart import _enforced_state
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import PATIENCE_S, Nodes
 from tests.redis_server import RedisServer
@@ -112,6 +115,13 @@ async def test_unknown_state_fails_closed_until_a_leader_is_back(nodes: Nodes, f
         assert (await evaluate(node)).score == 100
         assert (await get(node, "/readyz")).text == "ready\n"
         await node.models.chat("limited", "hi")
+
+
+def test_a_promotion_after_the_commit_hint_counts_as_a_change() -> None:
+    recovered, speculative = (Machine(verify=lambda *_: True) for _ in range(2))
+    assert _enforced_state(recovered) == _enforced_state(speculative)
+    speculative.promotions.apply(Promote("qa", b"state", "digest"))
+    assert _enforced_state(recovered) != _enforced_state(speculative)
 
 
 async def test_while_redis_is_down_only_programs_that_read_no_variable_succeed(
