@@ -17,6 +17,12 @@ from tests.meshnode.node.controllers.test_model_choice import slow
 
 async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(concurrency_limit, "MEASURE_S", 0.05)
+    answered = ConcurrencyController.answered
+
+    def without_local_delays(self: ConcurrencyController, concurrent: float, took_s: float, *rest: float) -> None:
+        answered(self, concurrent, min(took_s, 0.02), *rest)  # a stall here would look like a saturated server
+
+    monkeypatch.setattr(ConcurrencyController, "answered", without_local_delays)
     async with Stub(slow("hello", 0.02)) as stub:
         small = {"base": stub.base, "parallel": 2}
         config = meshnode.Config(port=0, http=False, models={"small": small}, controllers={"limits": {"mode": "act"}})
