@@ -20,7 +20,7 @@ from meshnode.models.request_types import Call
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from tests.meshnode.models.stub import Stub, chat_handler, completion, events, silence, streamed, whole
-from tests.waiting import until
+from tests.waiting import TURNS_S, until
 
 BODY = json.dumps({"model": "small", "messages": [{"role": "user", "content": "hi"}], "new_field": [1, 2]}).encode()
 CALL = Call("small", "chat", BODY)
@@ -29,7 +29,7 @@ STREAMED = Call("small", "chat", BODY, stream=True)
 
 @asynccontextmanager
 async def mesh(*offered: dict[str, Any], **settings: Any) -> AsyncIterator[list[Node]]:
-    """Start one node per model config, and wait until every node knows all offers."""
+    """Start one node per model config, and wait until all offers are known and their nodes have synced."""
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
         for models in offered:
@@ -38,6 +38,7 @@ async def mesh(*offered: dict[str, Any], **settings: Any) -> AsyncIterator[list[
             nodes.append(await stack.enter_async_context(Node(config)))
         count = sum(map(len, offered))
         await until(lambda: all(len(node.models.offers()) == count for node in nodes))
+        await asyncio.gather(*(node.mesh.state.synced(TURNS_S) for node in nodes if node.models.own))
         yield nodes
 
 
