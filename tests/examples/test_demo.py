@@ -31,7 +31,8 @@ def place() -> Iterator[Path]:
 
 
 def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: Path) -> None:
-    command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "80", "--latency", "0.5"]
+    # Enough examples that the run would last several more seconds at the time of the kill.
+    command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "160", "--latency", "0.5"]
     environment = {**os.environ, "DOCSTRINGS": str(written), "TMPDIR": str(place), "MESHNODE_PORT": "1"}
     environment.pop("LM_BASE", None)
     ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=500)
@@ -42,8 +43,8 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
     shares = re.search(r"node-1 (\d+) \d+\.\d % killed node-2 (\d+) \d+\.\d % node-3 (\d+) ", out)
     assert shares, out
     assert int(shares[1]) > 0
-    assert sum(map(int, shares.groups())) == 80
-    mesh, local = re.findall(r"(?:on the mesh|locally) (\d+\.\d\d) 80 0 \d+ \d+/s", out)
+    assert sum(map(int, shares.groups())) == 160
+    mesh, local = re.findall(r"(?:on the mesh|locally) (\d+\.\d\d) 160 0 \d+ \d+/s", out)
     assert mesh == local != "0.00"
     assert f"The scores are equal to the last digit: {mesh}, and so is every single prediction." in out
     assert re.search(r"model-1's server \(pid \d+\) got SIGKILL after \d+ answers", out)
