@@ -65,7 +65,9 @@ def next_configuration(
     absent = [voter for voter in staying if voter in dead and rank_of(voter) <= best]
     voters = _choose(eligible, absent, _required(eligible, members), set(now.voters), target)
     if not voters or 2 * len(silent & set(voters)) >= len(voters):
-        voters = list(now.voters) if staying == list(now.voters) else []
+        # A leaving founder keeps its vote while it adds the learner that can succeed it.
+        needs_learner = not staying and not now.learners
+        voters = list(now.voters) if staying == list(now.voters) or needs_learner else []
     if not voters:
         return None
     replicas = sorted(

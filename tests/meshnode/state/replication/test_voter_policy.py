@@ -89,6 +89,8 @@ def test_a_leaving_voter_is_dropped_and_the_number_stays_odd() -> None:
 
 
 def test_the_last_voter_hands_over_before_it_leaves() -> None:
+    assert decide("a", living="ab", leaving="a") == ("a", "b")
+    assert decide("a", living="a", leaving="a") is None
     assert decide("a", "b", living="ab", leaving="a", level="b") == ("b", "")
 
 
