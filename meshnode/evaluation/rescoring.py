@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from meshnode.core.serialization import unpack
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.dataset import packed_pair
 from meshnode.evaluation.journal import KIND, METRICS, PAGE, metric_settings, user_at_host
 from meshnode.evaluation.metric_results import Metrics, measure, resolve
@@ -55,7 +55,10 @@ def rescore(
     score: Score,
     name: str | None,
 ) -> EvaluationResult:
-    """Store the rescored rows as a new run, and return its result without rows. Blocks. A failure leaves no run."""
+    """Store the rescored rows as a new run, and return its result without rows. Blocks.
+
+    A failure leaves no run, except that BudgetUsedUp leaves a stopped one with the scores that were paid for.
+    """
     if source.kind != KIND:
         raise InvalidInput(f"run {source.run_id} is of kind {source.kind!r}; only evaluations can be rescored")
     dropped = (METRICS, NAME, AUTOSAVED, "detached")
@@ -66,8 +69,15 @@ def rescore(
     try:
         if state is not None:
             store.checkpoint(run.run_id, 0, state)
-        spent = score(writer.inputs(rows), writer.take)
-        result = replace(writer.finish(source), spent=spent, name=name, model=settings.get("model"))
+        spent, used_up = None, None
+        try:
+            spent = score(writer.inputs(rows), writer.take)
+        except BudgetUsedUp as error:
+            if not writer.done:
+                raise
+            used_up = error
+        result = writer.finish(source, is_whole=used_up is None)
+        result = replace(result, spent=spent, name=name, model=settings.get("model"))
     except BaseException:
         heartbeat.end()
         with suppress(MeshError):  # do not mask the original error
@@ -75,6 +85,8 @@ def rescore(
         raise
     heartbeat.end()
     store.end_run(run.run_id, "done" if result.complete else "stopped", result.summary())
+    if used_up is not None:
+        raise BudgetUsedUp(f"{used_up}; the first {writer.done:,} rows are stored as run {run.run_id}") from None
     return result
 
 
@@ -87,6 +99,10 @@ class _Writer:
         self._pending: deque[tuple[Finished, bool]] = deque()  # (row, whether it has a prediction to score)
         self._batch: list[Finished] = []
         self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
+
+    @property
+    def done(self) -> int:
+        return self._rows.done
 
     def inputs(self, rows: Iterable[Finished]) -> Iterator[dict[str, str]]:
         has_any = False
@@ -106,13 +122,12 @@ class _Writer:
             self._add(first[0])
         self._add(with_scores(first[0], scored))
 
-    def finish(self, source: Run) -> EvaluationResult:
-        for finished, _ in self._pending:
+    def finish(self, source: Run, *, is_whole: bool) -> EvaluationResult:
+        for finished, _ in self._pending if is_whole else ():
             self._add(finished)
         self._store.add_finished(self._run_id, self._batch)
-        result = self._rows.result(
-            time.monotonic(), "local", retries=0, hedges=0, complete=source.state == "done", run=self._run_id
-        )
+        complete = is_whole and source.state == "done"
+        result = self._rows.result(time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=self._run_id)
         return replace(result, cost_usd=(source.summary or {}).get("cost_usd"))  # of the predictions
 
     def _add(self, finished: Finished) -> None:

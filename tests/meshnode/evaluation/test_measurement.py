@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
 
 import meshnode
 import meshnode.runs
-from meshnode.errors import InvalidInput, UnknownMethod, Unreachable
+from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.metric_results import measure
+from meshnode.evaluation.rescoring import score_here
 from meshnode.evaluation.store import default_url, open_runs
 from tests.meshnode.evaluation.mesh import as_mesh, double, examples, mesh_of
 from tests.meshnode.nodes import Nodes
@@ -191,6 +193,22 @@ async def test_rescoring_calls_no_program_and_pairs_with_the_original(node, on_m
             assert (rescored.state, rescored.conditions) == (stored.state, stored.conditions)
             assert stored.compare(rescored).pairs == 40
     assert len(meshnode.runs.newest()) == 2
+
+
+@pytest.mark.parametrize(("affordable", "runs"), [(0, 1), (5, 2)])
+async def test_rescoring_keeps_the_scores_that_a_budget_paid_for(node, affordable, runs):
+    def score(inputs, on_row):
+        score_here("exact")(list(islice(inputs, 10))[:affordable], on_row)
+        raise BudgetUsedUp("the budget is used up")
+
+    original = await node.evaluate("qa", EXAMPLES, metric="exact")
+    with meshnode.runs.load(original.run) as stored, pytest.raises(BudgetUsedUp) as raised:
+        stored.rescore_with(score, "exact", name="partial")
+    assert len(meshnode.runs.newest()) == runs
+    if affordable:
+        with meshnode.runs.load("partial") as partial:
+            assert (partial.run.state, len(list(partial.rows()))) == ("stopped", 5)
+            assert str(raised.value).endswith(f"the first 5 rows are stored as run {partial.run_id}")
 
 
 @pytest.mark.parametrize(
