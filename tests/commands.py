@@ -168,8 +168,8 @@ class Commands:
     def _read(self, server: socket.socket) -> None:
         with server.makefile("r") as lines:
             for line in lines:
-                what, pid, *code = line.split()
-                if what == "+":
+                kind, pid, *code = line.split()
+                if kind == "+":
                     with self._changed:
                         command = self._running[int(pid)] = Command(int(pid))
                         self._begun.append(command)
@@ -200,7 +200,7 @@ def serve(requests: socket.socket) -> dict[str, Any] | None:
                 ended, status = os.waitpid(pid, os.WNOHANG)
                 if ended:
                     children.discard(pid)
-                    with contextlib.suppress(BrokenPipeError):  # nobody waits for it any more
+                    with contextlib.suppress(BrokenPipeError):  # the caller stopped waiting
                         requests.sendall(b"- %d %d\n" % (pid, os.waitstatus_to_exitcode(status)))
         if requests.fileno() not in ready:
             continue
@@ -226,8 +226,8 @@ def serve(requests: socket.socket) -> dict[str, Any] | None:
 
 
 def _set_up_child(request: dict[str, Any], out: int, err: int) -> None:
-    for descriptor, place in ((out, 1), (err, 2)):
-        os.dup2(descriptor, place)
+    for descriptor, target_fd in ((out, 1), (err, 2)):
+        os.dup2(descriptor, target_fd)
         os.close(descriptor)
     if request["namespace"] is not None:
         with Path("/run/netns", request["namespace"]).open() as namespace:

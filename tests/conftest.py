@@ -46,13 +46,13 @@ os.environ["MESHNODE_CONFIG_FILE"] = ""
 # Put stored runs and the socket directories of killed nodes in a temporary directory that is removed at exit. pytest's
 # own temporary directories stay available for inspection.
 if "MESHNODE_RUNS" not in os.environ:
-    _kept = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
-    os.environ["MESHNODE_RUNS"] = f"sqlite:///{_kept.name}/runs.db"
+    _runtime_dir = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
+    os.environ["MESHNODE_RUNS"] = f"sqlite:///{_runtime_dir.name}/runs.db"
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", tempfile.gettempdir())
-    os.environ["TMPDIR"] = tempfile.tempdir = _kept.name
+    os.environ["TMPDIR"] = tempfile.tempdir = _runtime_dir.name
 elif "PYTEST_XDIST_WORKER" in os.environ:  # or a test would find the runs, and wait for the locks, of other workers
-    _kept = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
-    os.environ["MESHNODE_RUNS"] = f"sqlite:///{_kept.name}/runs.db"
+    _runtime_dir = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
+    os.environ["MESHNODE_RUNS"] = f"sqlite:///{_runtime_dir.name}/runs.db"
 
 # Configure logging as an embedding program would. Otherwise the first test to capture structlog records without a node
 # would install structlog's defaults, and later records would not reach `caplog`.
@@ -127,11 +127,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return
     sizes = Counter(unit_of(item.nodeid) for item in items)
 
-    def place(item: pytest.Item) -> tuple[int, int]:
+    def sort_key(item: pytest.Item) -> tuple[int, int]:
         long = next((at for at, where in enumerate(LONG) if item.nodeid.startswith(where)), len(LONG))
         return long, -sizes[unit_of(item.nodeid)] if long == len(LONG) else 0
 
-    items.sort(key=place)
+    items.sort(key=sort_key)
 
 
 @pytest.fixture(autouse=True)

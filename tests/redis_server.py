@@ -12,7 +12,7 @@ import pytest
 
 from tests.ports import free_base
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class RedisServer:
@@ -34,7 +34,7 @@ class RedisServer:
             [program, "--bind", "127.0.0.1", "--port", str(self.port), "--unixsocket", str(self.socket), "--dir",
              str(self.folder), "--save", "", "--appendonly", "yes", "--logfile", "redis.log", *self._options]
         )  # fmt: skip
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while "Ready to accept connections" not in self.log()[self._told :]:
             assert self._process.poll() is None, self.log()
             assert time.monotonic() < deadline, self.log()
@@ -65,8 +65,8 @@ class RedisServer:
 def need_redis() -> None:
     """Skip the test if Redis is unavailable; fail in CI."""
     missing = [
-        what
-        for what, there in (("redis-server", shutil.which("redis-server")), ("redis-py", _has_client()))
+        requirement
+        for requirement, there in (("redis-server", shutil.which("redis-server")), ("redis-py", _has_client()))
         if not there
     ]
     if missing:

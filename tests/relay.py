@@ -75,19 +75,19 @@ class TcpRelay:
         task.add_done_callback(self._tasks.discard)
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        onward = None
+        upstream = None
         try:
             with suppress(OSError):
-                there, onward = await asyncio.open_connection(*self._target)
-                async with asyncio.TaskGroup() as ways:
-                    ways.create_task(self._forward(reader, onward))
-                    ways.create_task(self._forward(there, writer))
+                there, upstream = await asyncio.open_connection(*self._target)
+                async with asyncio.TaskGroup() as directions:
+                    directions.create_task(self._forward(reader, upstream))
+                    directions.create_task(self._forward(there, writer))
         except* OSError:
             pass  # one side disconnected; close the other
         finally:
             writer.transport.abort()
-            if onward is not None:
-                onward.transport.abort()
+            if upstream is not None:
+                upstream.transport.abort()
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one direction, applying the bandwidth limit and then the delay."""
@@ -172,14 +172,14 @@ class DatagramRelay(asyncio.DatagramProtocol):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._transport.close()
-        for onward in self._onward.values():
-            onward.close()
+        for upstream in self._onward.values():
+            upstream.close()
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         """Forward a client's datagram. Each client gets its own socket so that replies can be routed back."""
-        onward = self._onward.get(addr)
-        if onward is not None:
-            self._pass(lambda: onward.sendto(data))
+        upstream = self._onward.get(addr)
+        if upstream is not None:
+            self._pass(lambda: upstream.sendto(data))
         else:
             task = asyncio.get_running_loop().create_task(self._add_client(addr, data))
             task.add_done_callback(lambda done: done.exception())
@@ -187,11 +187,11 @@ class DatagramRelay(asyncio.DatagramProtocol):
     async def _add_client(self, client: Any, data: bytes) -> None:
         back = _ReplyReceiver(lambda answer: self._pass(lambda: self._transport.sendto(answer, client)))
         loop = asyncio.get_running_loop()
-        onward, _ = await loop.create_datagram_endpoint(lambda: back, remote_addr=self._target)
+        upstream, _ = await loop.create_datagram_endpoint(lambda: back, remote_addr=self._target)
         if client in self._onward:
-            onward.close()  # a concurrent datagram already opened a socket
+            upstream.close()  # a concurrent datagram already opened a socket
         else:
-            self._onward[client] = onward
+            self._onward[client] = upstream
         self.datagram_received(data, client)
 
     def _pass(self, send: Callable[[], None]) -> None:

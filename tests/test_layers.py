@@ -94,13 +94,13 @@ BELOW_DURABLE = {
 }
 
 
-def modules(*places: str) -> list[Path]:
+def modules(*packages: str) -> list[Path]:
     found: list[Path] = []
-    for place in places:
-        path = ROOT / place
+    for package in packages:
+        path = ROOT / package
         here = sorted(path.rglob("*.py")) if path.is_dir() else [path]
-        assert all(one.is_file() for one in here), f"{place} is not there: a rule for it would see nothing"
-        assert here, f"{place} is empty: a rule for it would see nothing"
+        assert all(one.is_file() for one in here), f"{package} is not there: a rule for it would see nothing"
+        assert here, f"{package} is empty: a rule for it would see nothing"
         found += here
     return found
 
@@ -160,9 +160,9 @@ def imports_within(known: dict[str, Path]) -> dict[str, set[str]]:
     }
 
 
-def under(names: Iterable[str], places: Iterable[str]) -> set[str]:
+def under(names: Iterable[str], packages: Iterable[str]) -> set[str]:
     """Return the names that are in or below one of the given modules."""
-    prefixes = tuple(f"{place}." for place in places)
+    prefixes = tuple(f"{package}." for package in packages)
     return {name for name in names if f"{name}.".startswith(prefixes)}
 
 
@@ -192,7 +192,7 @@ def test_controller_decision_logic_is_pure() -> None:
 
 
 def test_code_above_the_facade_imports_no_node_internals() -> None:
-    above = modules(*(f"meshnode/{place}" for place in ABOVE))
+    above = modules(*(f"meshnode/{package}" for package in ABOVE))
     allowed = ("channels.text", "meshnode.workers.deploy")  # string helpers; the API behind the deployment routes
     used = offenders(above, "channels", *INSIDE)
     assert {path: found for path, names in used.items() if (found := names - under(names, allowed))} == {}

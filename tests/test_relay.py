@@ -89,7 +89,7 @@ async def test_cut_drops_connections_until_restored() -> None:
             each.close()
 
 
-class _Taker(asyncio.DatagramProtocol):
+class _Receiver(asyncio.DatagramProtocol):
     def __init__(self) -> None:
         self.taken: list[int] = []
         self.transport: Any = None
@@ -105,13 +105,13 @@ class _Taker(asyncio.DatagramProtocol):
 async def _send_through(count: int, **faults: float) -> tuple[list[int], int, DatagramRelay]:
     """Return the datagrams received, the number of replies, and the relay."""
     loop = asyncio.get_running_loop()
-    taker, client = _Taker(), asyncio.Queue[int]()
+    receiver, client = _Receiver(), asyncio.Queue[int]()
 
     class Client(asyncio.DatagramProtocol):
         def datagram_received(self, data: bytes, addr: Any) -> None:
             client.put_nowait(int(data))
 
-    there, _ = await loop.create_datagram_endpoint(lambda: taker, local_addr=("127.0.0.1", 0))
+    there, _ = await loop.create_datagram_endpoint(lambda: receiver, local_addr=("127.0.0.1", 0))
     target = there.get_extra_info("sockname")
     async with DatagramRelay(target, seed=3, **faults) as relay:  # type: ignore[arg-type]  # one kind of option each
         here, _ = await loop.create_datagram_endpoint(Client, remote_addr=relay.address)
@@ -122,7 +122,7 @@ async def _send_through(count: int, **faults: float) -> tuple[list[int], int, Da
                 await asyncio.sleep(0.0005)
         here.close()
     there.close()
-    return taker.taken, client.qsize(), relay
+    return receiver.taken, client.qsize(), relay
 
 
 async def test_datagrams_pass_both_ways() -> None:
@@ -133,9 +133,9 @@ async def test_datagrams_pass_both_ways() -> None:
 
 
 async def test_datagrams_are_dropped_at_random() -> None:
-    taken, answers, relay = await _send_through(200, loss=0.3)
+    taken, responses, relay = await _send_through(200, loss=0.3)
     assert 60 <= len(taken) <= 180
-    assert answers < len(taken)  # some answers are lost, too
+    assert responses < len(taken)  # some answers are lost, too
     assert relay.lost > 20
 
 

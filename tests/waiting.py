@@ -21,22 +21,22 @@ async def until(
     condition: Callable[[], Any], what: str = "a condition", within_s: float = TURNS_S, *, every_s: float = 0.002
 ) -> Any:
     """Wait until `condition()` is true and return its value; fail naming what was waited for."""
-    began = time.monotonic()
+    started = time.monotonic()
     while True:
         with contextlib.suppress(NotYet):
             if value := condition():
                 return value
-        await asyncio.sleep(_pause(began, what, within_s, every_s))
+        await asyncio.sleep(_pause(started, what, within_s, every_s))
 
 
 def wait_until(condition: Callable[[], Any], what: str = "a condition", within_s: float = PROCESSES_S) -> Any:
     """As `until`, for blocking code."""
-    began = time.monotonic()
+    started = time.monotonic()
     while True:
         with contextlib.suppress(NotYet):
             if value := condition():
                 return value
-        time.sleep(_pause(began, what, within_s, 0.01))
+        time.sleep(_pause(started, what, within_s, 0.01))
 
 
 def have_voters(statuses: Iterable[Mapping[str, Any]], count: int) -> bool:
@@ -49,9 +49,9 @@ def have_voters(statuses: Iterable[Mapping[str, Any]], count: int) -> bool:
     return len(views) == 1 and all(leader and voters == count and not joint for leader, voters, joint in views)
 
 
-def _pause(began: float, what: str, within_s: float, least_s: float) -> float:
+def _pause(started: float, description: str, within_s: float, least_s: float) -> float:
     """Return the next polling delay. It backs off because polling takes CPU from the code under test."""
-    waited = time.monotonic() - began
+    waited = time.monotonic() - started
     if waited > within_s:
-        raise AssertionError(f"waited {within_s:.0f} s for {what}")
+        raise AssertionError(f"waited {within_s:.0f} s for {description}")
     return min(0.1, least_s + waited / 20)

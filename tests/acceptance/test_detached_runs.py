@@ -135,7 +135,7 @@ def test_postgres_needs_no_copies_and_fences_a_frozen_owner(cluster: Cluster, tm
 
 
 async def test_an_outage_is_waited_out_and_the_budget_survives_a_takeover(cluster: Cluster, tmp_path: Path) -> None:
-    answered: list[Any] = []
+    served: list[Any] = []
     is_down = True
 
     async def respond(request: Any, write: Any) -> None:
@@ -144,7 +144,7 @@ async def test_an_outage_is_waited_out_and_the_budget_survives_a_takeover(cluste
         elif request.method == "GET":  # a health check, which is free
             await whole(200, {"data": [{"id": "gpt"}]})(request, write)
         else:
-            answered.append(request)
+            served.append(request)
             await completion("hello")(request, write)  # 2 output tokens, which cost a cent below
 
     def scenario(base: str) -> None:
@@ -163,11 +163,11 @@ async def test_an_outage_is_waited_out_and_the_budget_survives_a_takeover(cluste
         paused = cluster.meshnode("runs", "wait", "last", "--node", "c", check=False)
         assert "is paused" in paused.stderr
         assert "--budget-usd" in paused.stderr
-        assert 20 <= len(answered) <= 30
+        assert 20 <= len(served) <= 30
         cluster.meshnode("runs", "resume", "last", "--budget-usd", "5", "--node", "c")
         result = cluster.json("runs", "wait", "last", "--node", "c")
         assert (result["examples"], result["failed"]) == (60, 0)
-        assert result["spent"]["usd"] == pytest.approx(len(answered) / 100)
+        assert result["spent"]["usd"] == pytest.approx(len(served) / 100)
 
     async with Stub(respond) as stub:
         await asyncio.to_thread(scenario, stub.base)

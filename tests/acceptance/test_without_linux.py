@@ -42,20 +42,20 @@ def test_a_node_replaces_workers_and_recovers_from_a_crash(tmp_path: Path) -> No
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "dev.jsonl").write_text('{"question": "abc", "answer": "ABC"}\n')
     home = {name: str(tmp_path / "home") for name in ("MESHNODE_RUNTIME_DIR", "XDG_STATE_HOME", "XDG_DATA_HOME")}
-    place = {"cwd": tmp_path, "env": {**os.environ, **home, "PYTHONPATH": f"{tmp_path}:{ROOT}"}}
+    process_options = {"cwd": tmp_path, "env": {**os.environ, **home, "PYTHONPATH": f"{tmp_path}:{ROOT}"}}
     command, nodes = [sys.executable, "-m", "meshnode"], []
 
     def start() -> subprocess.Popen[bytes]:
         (tmp_path / "ready").unlink(missing_ok=True)
         flags = ["--port", "0", "--app", "app:app", "--data-dir", "data", "--ready-file", "ready"]
         with (tmp_path / "log").open("ab") as log:
-            nodes.append(subprocess.Popen([*command, "start", *flags], stderr=log, **place))
+            nodes.append(subprocess.Popen([*command, "start", *flags], stderr=log, **process_options))
         wait_until(lambda: (tmp_path / "ready").exists() or nodes[-1].poll() is not None, "the node to start")
         assert nodes[-1].poll() is None, (tmp_path / "log").read_text()
         return nodes[-1]
 
     def run(*arguments: str) -> str:
-        done = subprocess.run([*command, *arguments], capture_output=True, text=True, check=False, **place)
+        done = subprocess.run([*command, *arguments], capture_output=True, text=True, check=False, **process_options)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -27,10 +27,10 @@ async def test_cancelling_a_call_cancels_the_work(mesh: Mesh) -> None:
 
     a, b = await mesh.open("a"), await mesh.open("b", hang)
 
-    async def ask() -> None:
+    async def send_request() -> None:
         await a["inference"].request("b", "hang", b"")
 
-    task = asyncio.create_task(ask())
+    task = asyncio.create_task(send_request())
     await asyncio.wait_for(started.wait(), 25)
     task.cancel()
     await asyncio.wait_for(cancelled.wait(), 25)
@@ -64,12 +64,12 @@ async def test_call_cancelled_during_reassembly_is_never_handled(memory: Mesh) -
     a, b = await memory.open("a"), await memory.open("b", handler)
     asyncio.get_running_loop().set_default_executor(held := ManualExecutor())
     cancelled = asyncio.ensure_future(a["inference"].request("b", "take", bytes(3 * MIB)))
-    kept = asyncio.ensure_future(a["inference"].request("b", "take", bytes(4 * MIB)))
+    remaining = asyncio.ensure_future(a["inference"].request("b", "take", bytes(4 * MIB)))
     await until(lambda: len(held.work) == 2)
     cancelled.cancel()
     await until(lambda: b["inference"].statistics()["dropped"].get("cancelled") == 1)
     held.release()
-    await kept
+    await remaining
     assert handled == [4 * MIB]
 
 

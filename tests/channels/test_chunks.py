@@ -114,14 +114,14 @@ def test_cancelled_transfer_stops_and_the_receiver_discards_it() -> None:
     sender.chunks.abandon(sender.peer, 3)  # not started, so no abort message is needed
     sender.acknowledge_all()
     assert [messages[0].transfer for messages, _ in sender.packets] == [1] * INFERENCE.chunk_window + [2] * 5
-    (given_up,) = sender.posted
-    assert given_up == ChunkedMessage(1, 0, Request(1, "take", b"", 0.0, 1.0))
+    (aborted,) = sender.posted
+    assert aborted == ChunkedMessage(1, 0, Request(1, "take", b"", 0.0, 1.0))
 
     drops = Drops()
     receiver = Chunks(INFERENCE, lambda *_: None, lambda *_: True, lambda *_: None, drops, lambda *_: None)
     for chunk in sent:
         receiver.on_chunk(sender.peer, chunk, bytes(MIB))
-    assert receiver.on_whole(sender.peer, given_up) is None
+    assert receiver.on_whole(sender.peer, aborted) is None
     assert dict(drops.by_reason) == {"cancelled": 1}
 
 

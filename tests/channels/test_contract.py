@@ -267,25 +267,25 @@ async def test_overloaded_node_rejects_requests_and_shrinks_the_window(mesh: Mes
 
 
 async def test_casts_arrive_in_order(mesh: Mesh) -> None:
-    got: dict[str, list[int]] = {name: [] for name in CHANNEL_NAMES}
+    received: dict[str, list[int]] = {name: [] for name in CHANNEL_NAMES}
 
     def handler(incoming: Incoming) -> None:
-        got[incoming.channel].append(int(incoming.body))
+        received[incoming.channel].append(int(incoming.body))
 
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
     for name in CHANNEL_NAMES:
         await a[name].cast("b", "n", b"-1")  # until the link is up, real_time would keep the newest only
-        await until(lambda name=name: got[name].pop() == -1 if got[name] else False)  # type: ignore[misc]  # as below
+        await until(lambda name=name: received[name].pop() == -1 if received[name] else False)  # type: ignore[misc]  # as below
         await asyncio.gather(*(a[name].cast("b", "n", str(n).encode()) for n in range(200)))
-        await until(lambda name=name: len(got[name]) == 200)  # type: ignore[misc]  # default binds it
-        assert got[name] == list(range(200))
+        await until(lambda name=name: len(received[name]) == 200)  # type: ignore[misc]  # default binds it
+        assert received[name] == list(range(200))
 
 
 async def test_a_cast_on_coordination_resolves_when_it_was_delivered(mesh: Mesh) -> None:
-    got: list[bytes] = []
-    a, _ = await mesh.open("a"), await mesh.open("b", lambda incoming: got.append(incoming.body))
+    received: list[bytes] = []
+    a, _ = await mesh.open("a"), await mesh.open("b", lambda incoming: received.append(incoming.body))
     await a["coordination"].cast("b", "put", b"1")
-    assert got == [b"1"]
+    assert received == [b"1"]
 
 
 async def test_a_failing_cast_handler_is_counted(mesh: Mesh) -> None:
@@ -306,46 +306,46 @@ async def test_a_failing_cast_handler_is_counted(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("name", CHANNEL_NAMES)
 async def test_published_messages_reach_subscribers(mesh: Mesh, name: ChannelName) -> None:
-    got: list[tuple[str, str, bytes]] = []
+    received: list[tuple[str, str, bytes]] = []
     a, b, c = await mesh.open("a"), await mesh.open("b"), await mesh.open("c")
-    stop = b[name].subscribe("load", lambda peer, topic, body: got.append((peer, topic, body)))
+    stop = b[name].subscribe("load", lambda peer, topic, body: received.append((peer, topic, body)))
     await until(lambda: a[name].statistics()["subscribers"] == 1)
     for topic in ("load", "load.cpu", "loading", "other"):
         a[name].publish(topic, b"1")
-    await until(lambda: len(got) == 2)
-    assert got == [("a", "load", b"1"), ("a", "load.cpu", b"1")]
+    await until(lambda: len(received) == 2)
+    assert received == [("a", "load", b"1"), ("a", "load.cpu", b"1")]
     stop()
     await until(lambda: a[name].statistics()["subscribers"] == 0)
     a[name].publish("load", b"2")
     await a[name].request("b", "echo", b"", timeout_s=20)  # a round trip later nothing has come
-    assert len(got) == 2
+    assert len(received) == 2
     await until(lambda: c[name].statistics()["subscribers"] == 0)  # c is updated over its own link
 
 
 async def test_a_late_subscriber_gets_the_replay_it_asks_for_once(mesh: Mesh) -> None:
-    got: list[bytes] = []
+    received: list[bytes] = []
     a, b = await mesh.open("a"), await mesh.open("b")
     for n in range(30):
         a["telemetry"].publish("t", str(n).encode())
-    b["telemetry"].subscribe("t", lambda peer, topic, body: got.append(body), replay=5)
-    await until(lambda: len(got) >= 5)
+    b["telemetry"].subscribe("t", lambda peer, topic, body: received.append(body), replay=5)
+    await until(lambda: len(received) >= 5)
     a["telemetry"].publish("t", b"30")
-    await until(lambda: got[-1] == b"30")
-    assert got == [b"25", b"26", b"27", b"28", b"29", b"30"]
+    await until(lambda: received[-1] == b"30")
+    assert received == [b"25", b"26", b"27", b"28", b"29", b"30"]
 
 
 async def test_failing_subscriber_does_not_affect_others(mesh: Mesh) -> None:
-    got: list[bytes] = []
+    received: list[bytes] = []
 
     def bad(peer: str, topic: str, body: bytes) -> None:
         raise ValueError
 
     a, b = await mesh.open("a"), await mesh.open("b")
     b["telemetry"].subscribe("t", bad)
-    b["telemetry"].subscribe("t", lambda peer, topic, body: got.append(body))
+    b["telemetry"].subscribe("t", lambda peer, topic, body: received.append(body))
     await until(lambda: a["telemetry"].statistics()["subscribers"] == 1)
     a["telemetry"].publish("t", b"1")
-    await until(lambda: got == [b"1"])
+    await until(lambda: received == [b"1"])
     assert b["telemetry"].statistics()["dropped"] == {"subscriber_failed": 1}
 
 
@@ -434,8 +434,8 @@ async def test_a_peer_that_leaves_mid_reply_is_one_error(mesh: Mesh) -> None:
 
 async def test_a_peer_that_restarts_at_a_new_address_works_again(mesh: Mesh) -> None:
     a, b = await mesh.open("a"), await mesh.open("b")
-    got: list[bytes] = []
-    a["telemetry"].subscribe("t", lambda peer, topic, body: got.append(body))
+    received: list[bytes] = []
+    a["telemetry"].subscribe("t", lambda peer, topic, body: received.append(body))
     for name in CHANNEL_NAMES:
         assert await a[name].request("b", "echo", b"1") == b"1"
     await b.close()
@@ -445,7 +445,7 @@ async def test_a_peer_that_restarts_at_a_new_address_works_again(mesh: Mesh) -> 
         assert await again[name].request("a", "echo", b"2", timeout_s=20) == b"2"
     await until(lambda: again["telemetry"].statistics()["subscribers"] == 1)
     again["telemetry"].publish("t", b"hello")  # numbered from 1 again, and not taken for an old one
-    await until(lambda: got == [b"hello"])
+    await until(lambda: received == [b"hello"])
 
 
 async def test_idle_link_closes_and_reopens_on_next_use(mesh: Mesh) -> None:
@@ -474,20 +474,20 @@ async def test_statistics_report_traffic_by_peer(mesh: Mesh) -> None:
 
 
 async def test_a_peer_that_was_dropped_and_introduced_again_misses_nothing(mesh: Mesh) -> None:
-    got: list[bytes] = []
+    received: list[bytes] = []
 
     def handler(incoming: Incoming) -> bytes:
-        got.append(incoming.body)
+        received.append(incoming.body)
         return b""
 
     a, b = await mesh.open("a"), await mesh.open("b", handler)
     for n in range(3):
         await a["coordination"].cast("b", "put", b"%d" % n)
         await a["real_time"].cast("b", "put", b"%d" % n)
-        await until(lambda n=n: len(got) == 2 * n + 2)  # type: ignore[misc]  # default binds it
+        await until(lambda n=n: len(received) == 2 * n + 2)  # type: ignore[misc]  # default binds it
         a.drop_peer("b")
         a.set_peer("b", b.addresses)
-    assert got == [b"0", b"0", b"1", b"1", b"2", b"2"]
+    assert received == [b"0", b"0", b"1", b"1", b"2", b"2"]
 
 
 async def test_restarted_peer_is_served_before_its_old_connection_times_out(mesh: Mesh) -> None:

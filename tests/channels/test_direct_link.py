@@ -67,14 +67,14 @@ def link_of(channel: Router, peer: str) -> DirectLink:
     return known.direct_link
 
 
-def tcp_of(way: DirectLink) -> FramedConnection:
-    return way._tcp
+def tcp_of(direct_link: DirectLink) -> FramedConnection:
+    return direct_link._tcp
 
 
-def cut(way: DirectLink) -> None:
+def cut(direct_link: DirectLink) -> None:
     """Simulate a network failure of the link's TCP connection."""
     with suppress(OSError):  # it may have timed out on a busy machine
-        tcp_of(way)._connection.shutdown(socket.SHUT_RDWR)
+        tcp_of(direct_link)._connection.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ async def test_single_calls_use_the_link_and_large_ones_use_zeromq(two: NodePair
     responses = await asyncio.gather(
         *(channel.request("b", "echo", large if number % 50 == 0 else b"%d" % number) for number in range(300))
     )
-    assert [len(answer) for answer in responses] == [len(large) if n % 50 == 0 else len(str(n)) for n in range(300)]
+    assert [len(response) for response in responses] == [len(large) if n % 50 == 0 else len(str(n)) for n in range(300)]
     assert tcp_of(link).count < over_link + 600
     assert two.count() == 2
 
@@ -105,20 +105,20 @@ async def test_single_calls_use_the_link_and_large_ones_use_zeromq(two: NodePair
 async def test_order_holds_while_links_come_and_go(two: NodePair) -> None:
     """Coordination messages arrive once and in order over either connection."""
     channel, sent = two.a["coordination"], 0
-    ways: list[DirectLink] = []
+    direct_links: list[DirectLink] = []
     await channel.request("b", "link", b"")
     for turn in range(60):
         if turn % 20 == 5:
-            ways.append((await two.add_direct_link("coordination"))[0])
+            direct_links.append((await two.add_direct_link("coordination"))[0])
         if turn % 20 == 15:
-            cut(ways[-1])
+            cut(direct_links[-1])
         for size in (0, 20_000, 0, 0, 40_000, 0):
             assert channel.tell("b", "told", b"%d" % sent + bytes(size))
             sent += 1
             if turn % 3:
                 await asyncio.sleep(0)  # a packet of its own
     await until(lambda: len(two.received) >= sent, "all of them")
-    assert all(tcp_of(link).count > 10 for link in ways)
+    assert all(tcp_of(link).count > 10 for link in direct_links)
     assert [int(body.rstrip(b"\0")) for body in two.received] == list(range(sent))
 
 
@@ -172,7 +172,7 @@ async def test_stuck_link_falls_back_to_zeromq(two: NodePair, monkeypatch: pytes
     _, there = await two.add_direct_link()
     assert await two.a["inference"].request("b", "echo", b"1") == b"1"
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 0.1)
-    asyncio.get_running_loop().remove_reader(tcp_of(there)._descriptor)  # nobody reads it there any more
+    asyncio.get_running_loop().remove_reader(tcp_of(there)._descriptor)  # the far end stops reading
     calls = [two.a["inference"].request("b", "echo", b"%d" % number) for number in range(2, 200)]
     assert await asyncio.gather(*calls) == [b"%d" % number for number in range(2, 200)]
     assert two.received == [b"%d" % number for number in range(1, 200)]
@@ -264,10 +264,10 @@ def test_packets_from_both_connections_are_delivered_once_in_order(
     numbers = count()
     path: list[tuple[int, int]] = []  # (sequence, packet); sequence 0: unnumbered; (-1, n): link n closes
     lines: list[list[tuple[int, int]]] = []
-    for turn, (alone, ways) in enumerate(sent):
+    for turn, (alone, direct_links) in enumerate(sent):
         path += [(0, next(numbers)) for _ in range(alone)]
-        packets = [((turn + 1) * SPAN + 1 + sequence, next(numbers)) for sequence in range(len(ways) + 1)]
-        lines.append([packet for packet, is_short in zip(packets[1:], ways, strict=True) if is_short])
+        packets = [((turn + 1) * SPAN + 1 + sequence, next(numbers)) for sequence in range(len(direct_links) + 1)]
+        lines.append([packet for packet, is_short in zip(packets[1:], direct_links, strict=True) if is_short])
         path += [*(packet for packet in packets if packet not in lines[turn]), (-1, turn)]
     path.append((0, next(numbers)))
     over_link = [list(line) for line in lines]

@@ -24,10 +24,10 @@ def test_ctrl_c_during_task_creation_loses_no_wake_up() -> None:
     loop = Interrupted()
 
     async def main() -> None:
-        begun = asyncio.Event()
+        started = asyncio.Event()
 
         async def serve() -> None:
-            begun.set()
+            started.set()
 
         def make() -> None:
             loop.interrupt = waits_for_work.cancel  # as asyncio's own handler does at Ctrl-C
@@ -37,7 +37,7 @@ def test_ctrl_c_during_task_creation_loses_no_wake_up() -> None:
         loop.call_soon(make)
         await asyncio.wait([waits_for_work], timeout=10)
         assert waits_for_work.cancelled()
-        assert begun.is_set()
+        assert started.is_set()
 
     try:
         loop.run_until_complete(main())

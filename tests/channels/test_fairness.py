@@ -32,12 +32,12 @@ async def test_inbound_and_outbound_peers_are_read_fairly(callers: int, called: 
     for peer in peers[callers:]:
         await node["inference"].request(peer.node_id, "warm up", b"", timeout_s=60)
 
-    async def ask(peer: str) -> None:
+    async def send_request(peer: str) -> None:
         for _ in range(ROUNDS):  # large enough to need one packet each
             await mesh.nodes[peer]["inference"].request("node", "ask", bytes(15_000), timeout_s=60)
 
     names = [peer.node_id for peer in peers]
-    await asyncio.gather(*(ask(name) for name in names for _ in range(IN_FLIGHT)))
+    await asyncio.gather(*(send_request(name) for name in names for _ in range(IN_FLIGHT)))
     await mesh.close()
     shares = Counter(order[: len(order) // 2])
     assert max(shares.values()) < 1.5 * min(shares[name] for name in names)

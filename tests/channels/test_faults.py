@@ -20,10 +20,10 @@ from tests.waiting import until
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_coordination_delivers_once_and_in_order_on_a_bad_network(memory: Mesh, seed: int) -> None:
-    got: list[int] = []
+    received: list[int] = []
 
     def handler(incoming: Incoming) -> bytes:
-        got.append(int(incoming.body))
+        received.append(int(incoming.body))
         return incoming.body
 
     a, _ = await memory.open("a"), await memory.open("b", handler)
@@ -47,25 +47,25 @@ async def test_coordination_delivers_once_and_in_order_on_a_bad_network(memory: 
             send(len(waiting))
             await asyncio.sleep(0.002)
         replies = await asyncio.gather(*waiting)
-    assert got == list(range(len(waiting)))
-    assert replies == [str(n).encode() if n % 2 else None for n in got]
+    assert received == list(range(len(waiting)))
+    assert replies == [str(n).encode() if n % 2 else None for n in received]
     assert a["coordination"].statistics()["queued"] == 0
 
 
 async def test_coordination_drops_and_counts_repeats(memory: Mesh) -> None:
-    got: list[bytes] = []
-    a, b = await memory.open("a"), await memory.open("b", lambda incoming: got.append(incoming.body))
+    received: list[bytes] = []
+    a, b = await memory.open("a"), await memory.open("b", lambda incoming: received.append(incoming.body))
     memory.network.faults = Faults(duplication=1.0)
     for n in range(5):
         await a["coordination"].cast("b", "put", str(n).encode())
     # At least: on a busy machine some are sent again before their acknowledgement is read.
     await until(lambda: b["coordination"].statistics()["dropped"].get("duplicate", 0) >= 5)
-    assert got == [b"0", b"1", b"2", b"3", b"4"]
+    assert received == [b"0", b"1", b"2", b"3", b"4"]
 
 
 async def test_coordination_waits_out_a_partition(memory: Mesh) -> None:
-    got: list[bytes] = []
-    a, _ = await memory.open("a"), await memory.open("b", lambda incoming: got.append(incoming.body))
+    received: list[bytes] = []
+    a, _ = await memory.open("a"), await memory.open("b", lambda incoming: received.append(incoming.body))
     await a["coordination"].cast("b", "put", b"0")
     memory.network.partition({"a"}, {"b"})
     cast = asyncio.ensure_future(a["coordination"].cast("b", "put", b"1"))
@@ -76,7 +76,7 @@ async def test_coordination_waits_out_a_partition(memory: Mesh) -> None:
     await asyncio.wait_for(cast, 25)
     await a["coordination"].cast("b", "put", b"2")
     # The expired message may still arrive, but it blocks nothing and order is preserved.
-    assert [body for body in got if body != b"given up"] == [b"0", b"1", b"2"]
+    assert [body for body in received if body != b"given up"] == [b"0", b"1", b"2"]
 
 
 async def test_coordinations_queue_is_bounded_and_refuses(memory: Mesh) -> None:
@@ -122,12 +122,12 @@ async def test_acknowledged_request_fails_when_the_peer_restarts(memory: Mesh) -
 
 
 async def test_telemetry_counts_gaps_and_drops_repeats(memory: Mesh) -> None:
-    got: list[int] = []
+    received: list[int] = []
     a, b = await memory.open("a"), await memory.open("b")
-    b["telemetry"].subscribe("t", lambda peer, topic, body: got.append(int(body)))
+    b["telemetry"].subscribe("t", lambda peer, topic, body: received.append(int(body)))
     await until(lambda: a["telemetry"].statistics()["subscribers"] == 1)
     a["telemetry"].publish("t", b"0")
-    await until(lambda: got == [0])
+    await until(lambda: received == [0])
     memory.network.faults = Faults(loss=0.3, duplication=0.3, reorder=0.3, reorder_s=0.001)
     statistics, sent = b["telemetry"].statistics(), 1
     async with asyncio.timeout(60):
@@ -138,57 +138,57 @@ async def test_telemetry_counts_gaps_and_drops_repeats(memory: Mesh) -> None:
             statistics, sent = b["telemetry"].statistics(), sent + 1
     memory.network.faults = Faults()
     a["telemetry"].publish("t", str(sent).encode())
-    await until(lambda: got[-1] == sent)
-    assert got == sorted(set(got))
-    assert b["telemetry"].statistics()["gaps"] == sent + 1 - len(got)
+    await until(lambda: received[-1] == sent)
+    assert received == sorted(set(received))
+    assert b["telemetry"].statistics()["gaps"] == sent + 1 - len(received)
 
 
 async def test_a_subscription_heals_after_its_message_was_lost(memory: Mesh) -> None:
-    got: list[bytes] = []
+    received: list[bytes] = []
     a, b = await memory.open("a"), await memory.open("b")
     await b["telemetry"].request("a", "echo", b"")
     memory.network.faults = Faults(loss=1.0)
-    b["telemetry"].subscribe("t", lambda peer, topic, body: got.append(body))
+    b["telemetry"].subscribe("t", lambda peer, topic, body: received.append(body))
     await until(lambda: memory.network.lost > 0)
     memory.network.faults = Faults()
     await until(lambda: a["telemetry"].statistics()["subscribers"] == 1)
 
 
 async def test_real_time_keeps_order_and_drops_latecomers(memory: Mesh) -> None:
-    got: list[int] = []
-    a, b = await memory.open("a"), await memory.open("b", lambda incoming: got.append(int(incoming.body)))
+    received: list[int] = []
+    a, b = await memory.open("a"), await memory.open("b", lambda incoming: received.append(int(incoming.body)))
     await a["real_time"].cast("b", "n", b"0")
-    await until(lambda: got == [0])
+    await until(lambda: received == [0])
     memory.network.faults = Faults(duplication=0.3, reorder=0.5, reorder_s=0.005)
     for n in range(1, 200):
         await a["real_time"].cast("b", "n", str(n).encode())
         await asyncio.sleep(0)
     memory.network.faults = Faults()
     await until(lambda: b["real_time"].statistics()["dropped"].get("out_of_order", 0) > 0)
-    assert got == sorted(set(got))
+    assert received == sorted(set(received))
 
 
 async def test_real_time_keeps_the_newest_of_each_key_for_a_link_that_is_down(memory: Mesh) -> None:
-    got: list[bytes] = []
-    a, _ = await memory.open("a"), await memory.open("b", lambda incoming: got.append(incoming.body))
+    received: list[bytes] = []
+    a, _ = await memory.open("a"), await memory.open("b", lambda incoming: received.append(incoming.body))
     memory.network.faults = Faults(0.05, 0.05)
     for n in range(50):
         await a["real_time"].cast("b", "move", f"x{n}".encode(), key="x")
         await a["real_time"].cast("b", "move", f"y{n}".encode(), key="y")
-    await until(lambda: len(got) == 2)
-    assert got == [b"x49", b"y49"]
+    await until(lambda: len(received) == 2)
+    assert received == [b"x49", b"y49"]
     assert a["real_time"].statistics()["dropped"] == {"superseded": 98}
 
 
 async def test_real_time_drops_stale_messages(memory: Mesh) -> None:
-    got: list[bytes] = []
-    a, b = await memory.open("a"), await memory.open("b", lambda incoming: got.append(incoming.body))
+    received: list[bytes] = []
+    a, b = await memory.open("a"), await memory.open("b", lambda incoming: received.append(incoming.body))
     await a["real_time"].cast("b", "n", b"0")
-    await until(lambda: got == [b"0"])
+    await until(lambda: received == [b"0"])
     memory.network.faults = Faults(0.1, 0.1)  # longer than the next message's timeout
     await a["real_time"].cast("b", "n", b"1", timeout_s=0.03)
     await a["real_time"].cast("b", "n", b"2", timeout_s=20)
-    await until(lambda: got == [b"0", b"2"])
+    await until(lambda: received == [b"0", b"2"])
     assert b["real_time"].statistics()["dropped"] == {"stale": 1}
 
 
@@ -229,10 +229,10 @@ async def test_a_skewed_wall_clock_does_not_matter(memory: Mesh, monkeypatch: py
 @pytest.mark.parametrize("spec", [TELEMETRY, REAL_TIME], ids=lambda spec: spec.name)
 async def test_a_flood_is_bounded_by_the_loss_rule(memory: Mesh, spec) -> None:  # type: ignore[no-untyped-def]  # parametrised
     """A blocked peer has a bounded queue; the oldest messages are dropped and counted."""
-    got: list[int] = []
+    received: list[int] = []
     small = structs.replace(spec, queue_messages=50, stale_s=30.0)
     a, b = await memory.open("a", specs=(small,)), await memory.open("b", specs=(small,))
-    b[spec.name].subscribe("t", lambda peer, topic, body: got.append(int(body)))
+    b[spec.name].subscribe("t", lambda peer, topic, body: received.append(int(body)))
     await until(lambda: a[spec.name].statistics()["subscribers"] == 1)
     wire = next(wire for wire in memory.network.wires.values() if wire.node_id == "a")
     full = [True]
@@ -243,10 +243,10 @@ async def test_a_flood_is_bounded_by_the_loss_rule(memory: Mesh, spec) -> None: 
         await asyncio.sleep(0)
         assert a[spec.name].statistics()["queued"] <= 64
     full[0] = False
-    await until(lambda: got and got[-1] == 999)
+    await until(lambda: received and received[-1] == 999)
     dropped = sum(a[spec.name].statistics()["dropped"].values())
-    assert len(got) + dropped == 1000
-    assert got == list(range(1000 - len(got), 1000))
+    assert len(received) + dropped == 1000
+    assert received == list(range(1000 - len(received), 1000))
 
 
 async def test_reconnects_back_off_exponentially(memory: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -292,14 +292,14 @@ async def test_coordination_loses_and_repeats_nothing_while_peers_restart_at_ran
 
 async def soak(mesh: Mesh, rng: random.Random, rounds: int) -> None:
     """Check that acknowledged messages were delivered, without duplicates or reordering within a process."""
-    lives: list[list[int]] = []
+    incarnations: list[list[int]] = []
 
-    def life() -> list[int]:
-        lives.append([])
-        return lives[-1]
+    def new_incarnation() -> list[int]:
+        incarnations.append([])
+        return incarnations[-1]
 
     async def open_b() -> None:
-        mine = life()
+        mine = new_incarnation()
         await mesh.open("b", lambda incoming: mine.append(int(incoming.body)))
 
     a = await mesh.open("a")
@@ -323,9 +323,9 @@ async def soak(mesh: Mesh, rng: random.Random, rounds: int) -> None:
         else:
             mesh.network.break_links("b")
     await asyncio.wait_for(asyncio.gather(*tasks), 60)
-    assert acknowledged == set(range(rounds * 20)) == {n for life in lives for n in life}
-    for life_ in lives:
-        assert life_ == sorted(set(life_))
+    assert acknowledged == set(range(rounds * 20)) == {n for incarnation in incarnations for n in incarnation}
+    for numbers in incarnations:
+        assert numbers == sorted(set(numbers))
 
 
 async def test_request_fails_when_the_peer_loses_the_other_link_that_it_responds_on(memory: Mesh) -> None:

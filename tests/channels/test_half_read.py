@@ -22,7 +22,7 @@ class Receiver:
     def on_packet(self, path, frame, body):
         self.packets.append((path.peer, bytes(frame), None if body is None else bytes(body)))
 
-    def on_down(self, path, why):
+    def on_down(self, path, reason):
         pass
 
     def on_drained(self):

@@ -62,10 +62,10 @@ async def test_peer_with_a_paused_clock_recovers(memory: Mesh, name: str) -> Non
     refused = 0
     while True:
         try:
-            answer = await sleeper.request("awake", "echo", b"after", timeout_s=0.3)
+            response = await sleeper.request("awake", "echo", b"after", timeout_s=0.3)
             break
         except ChannelError:
             refused += 1
             assert refused < 20  # a busy machine may need more than one
-    assert answer == b"after"
+    assert response == b"after"
     assert refused  # otherwise recovery was not exercised

@@ -31,7 +31,7 @@ def make(most: int = 10) -> tuple[Peers, list[Peer], NoWire]:
     lost: list[Peer] = []
     wire: Any = NoWire()
     peers = Peers(
-        wire, Timing(idle_s=60.0), 16, most, ready=lambda peer: None, lost=lambda peer, why: lost.append(peer)
+        wire, Timing(idle_s=60.0), 16, most, ready=lambda peer: None, lost=lambda peer, reason: lost.append(peer)
     )
     return peers, lost, wire
 

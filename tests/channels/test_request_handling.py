@@ -16,7 +16,7 @@ from tests.waiting import until
 seen: ContextVar[bytes] = ContextVar("seen", default=b"nothing")
 
 
-async def ask_all(node: ChannelSet, name: ChannelName, bodies: list[bytes], peer: str = "b") -> list[bytes]:
+async def request_all(node: ChannelSet, name: ChannelName, bodies: list[bytes], peer: str = "b") -> list[bytes]:
     """One packet of requests; the link is up already."""
     await node[name].request(peer, "warm up", b"0", timeout_s=30)
     return await asyncio.gather(*(node[name].request(peer, "ask", body, timeout_s=30) for body in bodies))
@@ -38,7 +38,7 @@ async def test_suspended_handler_does_not_block_its_batch(mesh: Mesh, name: Chan
         return incoming.body
 
     a, b = await mesh.open("a"), await mesh.open("b", handler)
-    assert await ask_all(a, name, BODIES) == BODIES
+    assert await request_all(a, name, BODIES) == BODIES
     assert b[name].statistics()["serving"] == 0
 
 
@@ -53,7 +53,7 @@ async def test_context_variables_do_not_leak_between_handlers(mesh: Mesh, waits:
         return before
 
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
-    assert set(await ask_all(a, "inference", BODIES)) == {b"nothing"}
+    assert set(await request_all(a, "inference", BODIES)) == {b"nothing"}
 
 
 async def test_local_requests_work_from_inside_a_task(mesh: Mesh) -> None:
@@ -62,7 +62,7 @@ async def test_local_requests_work_from_inside_a_task(mesh: Mesh) -> None:
         return incoming.body
 
     a = await mesh.open("a", handler)
-    assert await ask_all(a, "inference", BODIES, peer="a") == BODIES
+    assert await request_all(a, "inference", BODIES, peer="a") == BODIES
 
 
 async def test_self_cancelling_handler_does_not_affect_others(mesh: Mesh) -> None:
@@ -77,7 +77,7 @@ async def test_self_cancelling_handler_does_not_affect_others(mesh: Mesh) -> Non
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
     await a["inference"].request("b", "warm up", b"0", timeout_s=30)
     lost = a["inference"].request("b", "ask", b"7", timeout_s=0.3)
-    assert await ask_all(a, "inference", BODIES[7:]) == BODIES[7:]
+    assert await request_all(a, "inference", BODIES[7:]) == BODIES[7:]
     with pytest.raises(DeadlineExceeded):
         await lost
 
@@ -91,26 +91,26 @@ async def test_failing_handler_does_not_affect_others(mesh: Mesh) -> None:
 
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
     await a["inference"].request("b", "warm up", b"0", timeout_s=30)
-    asked = [a["inference"].request("b", "ask", body, timeout_s=30) for body in BODIES]
-    answers = await asyncio.gather(*asked, return_exceptions=True)
-    failed = [body for body, answer in zip(BODIES, answers, strict=True) if isinstance(answer, Refused)]
+    requests = [a["inference"].request("b", "ask", body, timeout_s=30) for body in BODIES]
+    responses = await asyncio.gather(*requests, return_exceptions=True)
+    failed = [body for body, response in zip(BODIES, responses, strict=True) if isinstance(response, Refused)]
     assert failed == [b"3", b"4"]
-    assert [answer for answer in answers if isinstance(answer, bytes)] == [b for b in BODIES if b not in failed]
+    assert [response for response in responses if isinstance(response, bytes)] == [b for b in BODIES if b not in failed]
 
 
 async def test_a_node_that_closes_leaves_no_coroutine_behind(mesh: Mesh) -> None:
-    begun = 0
+    started = 0
 
     async def handler(_: Incoming) -> bytes:
-        nonlocal begun
-        begun += 1
+        nonlocal started
+        started += 1
         await asyncio.Event().wait()
         return b""
 
     a, b = await mesh.open("a"), await mesh.open("b", handler)
-    asked = [a["inference"].request("b", "ask", body, timeout_s=30) for body in BODIES]
-    await until(lambda: begun == len(BODIES))
-    asked += [b["inference"].request("b", "ask", body, timeout_s=30) for body in BODIES]
+    requests = [a["inference"].request("b", "ask", body, timeout_s=30) for body in BODIES]
+    await until(lambda: started == len(BODIES))
+    requests += [b["inference"].request("b", "ask", body, timeout_s=30) for body in BODIES]
     await asyncio.sleep(0)
     await b.close()
-    assert all(isinstance(one, Exception) for one in await asyncio.gather(*asked, return_exceptions=True))
+    assert all(isinstance(one, Exception) for one in await asyncio.gather(*requests, return_exceptions=True))

@@ -190,10 +190,10 @@ async def test_garbage_on_a_secured_port_leaves_the_node_alive(zeromq: Mesh) -> 
 
 async def test_a_handshake_waits_for_a_key_that_is_about_to_become_known(zeromq: Mesh) -> None:
     keys = Keys()
-    asked: list[bytes] = []
+    checked_keys: list[bytes] = []
 
     def allowed(key: bytes) -> str | None:
-        asked.append(key)
+        checked_keys.append(key)
         return keys.owners.get(key)
 
     secured = msgspec.structs.replace(keys.make("a"), key_wait_s=60.0, allowed=allowed)
@@ -201,7 +201,7 @@ async def test_a_handshake_waits_for_a_key_that_is_about_to_become_known(zeromq:
     b = await zeromq.open("b", security=keys.make("b", known_as=""), introduce=False)
     b.set_peer("a", a.addresses, keys.pairs["a"][0])
     reply = asyncio.ensure_future(b["inference"].request("a", "echo", b"late", timeout_s=60))
-    await until(lambda: len(asked) >= 2)  # the handshake is held and rechecked
+    await until(lambda: len(checked_keys) >= 2)  # the handshake is held and rechecked
     assert not reply.done()
     keys.owners[keys.pairs["b"][0]] = "b"
     assert await reply == b"late"
@@ -227,24 +227,24 @@ async def test_unused_connection_is_rejected_after_expulsion(zeromq: Mesh) -> No
     security = keys.make("b")
     keys.owners[security.public_key] = "b"
     context = zmq.Context()
-    sly = context.socket(zmq.DEALER)
-    sly.linger = 0
-    sly.curve_serverkey, sly.curve_publickey, sly.curve_secretkey = (
+    rogue = context.socket(zmq.DEALER)
+    rogue.linger = 0
+    rogue.curve_serverkey, rogue.curve_publickey, rogue.curve_secretkey = (
         keys.pairs["a"][0], security.public_key, security.secret_key,
     )  # fmt: skip
-    sly.routing_id = msgspec.msgpack.encode(Announcement(VERSION, "b", "a", b"12345678"))
-    monitor = sly.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
+    rogue.routing_id = msgspec.msgpack.encode(Announcement(VERSION, "b", "a", b"12345678"))
+    monitor = rogue.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
     try:
-        sly.connect(a.addresses["inference"])
+        rogue.connect(a.addresses["inference"])
         await until(lambda: monitor.poll(0))
         belonging.clear()
-        sly.send(b"I was here before")
+        rogue.send(b"I was here before")
         await until(lambda: a["inference"].statistics()["dropped"].get("expelled", 0) == 1)
         assert a["inference"].statistics()["received"] == 0
     finally:
-        sly.disable_monitor()
+        rogue.disable_monitor()
         monitor.close(0)
-        sly.close(0)
+        rogue.close(0)
         await asyncio.get_running_loop().run_in_executor(None, context.term)
 
 

@@ -52,18 +52,18 @@ async def test_a_drain_is_bounded_in_packets_and_in_time(pair: Pair, budget: int
 async def test_urgent_input_waits_for_at_most_one_bulk_packet(pair: Pair) -> None:
     left, right = pair
     order: list[bytes] = []
-    with zmq.Context() as context, context.socket(zmq.PAIR) as teller, context.socket(zmq.PAIR) as told:
-        teller.bind("inproc://urgent")
-        told.connect("inproc://urgent")
+    with zmq.Context() as context, context.socket(zmq.PAIR) as sender, context.socket(zmq.PAIR) as receiver:
+        sender.bind("inproc://urgent")
+        receiver.connect("inproc://urgent")
 
         def take(frame: bytes) -> None:
             order.append(frame)
             if frame == b"5":
-                teller.send(b"urgent")
+                sender.send(b"urgent")
 
         loop = asyncio.get_running_loop()
         others = LoopSocket(right, loop, take, lambda: None, budget=1000, budget_s=60.0)
-        urgent = LoopSocket(told, loop, order.append, lambda: None, urgent=True)
+        urgent = LoopSocket(receiver, loop, order.append, lambda: None, urgent=True)
         for number in range(40):
             left.send(str(number).encode())
         await until(lambda: len(order) == 41)
@@ -74,12 +74,12 @@ async def test_urgent_input_waits_for_at_most_one_bulk_packet(pair: Pair) -> Non
 
 async def test_throttled_socket_receives_everything_in_order(pair: Pair) -> None:
     taken: list[bytes] = []
-    rests = 0
+    pauses = 0
 
     class Loop(LoopSocket):
         def _unthrottle(self) -> None:
-            nonlocal rests
-            rests += 1
+            nonlocal pauses
+            pauses += 1
             super()._unthrottle()
 
     def take(frame: bytes) -> None:
@@ -97,4 +97,4 @@ async def test_throttled_socket_receives_everything_in_order(pair: Pair) -> None
     await until(lambda: taken[-1] == b"last")
     loop_socket.close()
     assert taken[:60] == [str(number).encode() for number in range(60)]
-    assert rests >= 5
+    assert pauses >= 5

@@ -33,13 +33,13 @@ async def test_bulk_and_telemetry_threads_have_lower_priority(zeromq: Mesh) -> N
     assert {spec.name: spec.nice > 0 for spec in CHANNELS} == {
         "inference": True, "coordination": False, "telemetry": True, "real_time": False,
     }  # fmt: skip
-    wanted = sorted(min(19, mine + spec.nice) for spec in CHANNELS)
+    expected = sorted(min(19, mine + spec.nice) for spec in CHANNELS)
 
     def found() -> list[int]:
         own = filter(is_io_thread, threads() - before)
         return sorted(os.getpriority(os.PRIO_PROCESS, thread) for thread in own)
 
-    await until(lambda: found() == wanted)
+    await until(lambda: found() == expected)
 
 
 async def test_setting_a_time_slice_preserves_niceness() -> None:

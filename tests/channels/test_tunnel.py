@@ -35,12 +35,12 @@ async def spliced() -> AsyncIterator[tuple[socket.socket, socket.socket, asyncio
 
 async def fill(connection: socket.socket, data: bytes) -> int:
     """Send until nothing more is accepted. Returns the number of bytes sent."""
-    sent = refusals = 0
-    while refusals < 20 and sent < len(data):
+    sent = rejections = 0
+    while rejections < 20 and sent < len(data):
         try:
-            sent, refusals = sent + connection.send(data[sent : sent + 65536]), 0
+            sent, rejections = sent + connection.send(data[sent : sent + 65536]), 0
         except BlockingIOError:
-            refusals += 1
+            rejections += 1
             await asyncio.sleep(0)
     return sent
 

@@ -30,8 +30,8 @@ async def test_error_with_a_lone_surrogate_is_delivered(mesh: Mesh, name: Channe
 
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
     for command in ("fail", "fault", "good \udc80"):
-        asked = [a[name].request("b", one, b"", timeout_s=20) for one in (command, "good")]
-        bad, good = await asyncio.gather(*asked, return_exceptions=True)
+        requests = [a[name].request("b", one, b"", timeout_s=20) for one in (command, "good")]
+        bad, good = await asyncio.gather(*requests, return_exceptions=True)
         assert good == b"good"
         assert r"half an emoji: \ud83d" in str(bad) if command[0] == "f" else bad == rb"good \udc80"
 
@@ -41,8 +41,8 @@ async def test_error_with_a_lone_surrogate_is_delivered(mesh: Mesh, name: Channe
 async def test_unencodable_request_fails_alone(mesh: Mesh, name: ChannelName, size: int) -> None:
     a, _ = await mesh.open("a"), await mesh.open("b")
     await a[name].request("b", "first", b"1", timeout_s=20)
-    asked = [a[name].request("b", "x", bytes(size), timeout_s=20, context=context) for context in (None, ODD, None)]
-    first, odd, last = await asyncio.gather(*asked, return_exceptions=True)
+    requests = [a[name].request("b", "x", bytes(size), timeout_s=20, context=context) for context in (None, ODD, None)]
+    first, odd, last = await asyncio.gather(*requests, return_exceptions=True)
     assert first == last == bytes(size)
     assert isinstance(odd, Refused)
     assert "can't be sent" in str(odd)
@@ -70,16 +70,16 @@ async def test_unencodable_response_becomes_an_error(mesh: Mesh) -> None:
 
 
 async def test_telemetry_continues_after_an_unencodable_topic(mesh: Mesh) -> None:
-    got: list[str] = []
+    received: list[str] = []
     a, b = await mesh.open("a"), await mesh.open("b")
-    b["telemetry"].subscribe("", lambda _peer, topic, _body: got.append(topic))
+    b["telemetry"].subscribe("", lambda _peer, topic, _body: received.append(topic))
     await until(lambda: a["telemetry"].statistics()["subscribers"])
     odd: Any = object()
     a["telemetry"].publish("t", b"1", key=odd)
     a["telemetry"].publish(LONE_SURROGATE, b"2")
     a["telemetry"].publish("u", b"3")
-    await until(lambda: len(got) == 2)
-    assert got == [readable(LONE_SURROGATE), "u"]
+    await until(lambda: len(received) == 2)
+    assert received == [readable(LONE_SURROGATE), "u"]
 
 
 def test_every_exception_has_a_message() -> None:

@@ -100,8 +100,8 @@ async def test_malformed_frames_are_counted_and_reported(zeromq: Mesh, name: Cha
                     frame[rng.randrange(len(frame))] = rng.randrange(256)
             await peer.send_multipart([bytes(frame)] + [b"x"] * rng.choice([0, 0, 1, 3]))
         await until(lambda: b[name].statistics()["dropped"].get("malformed", 0) > 100)
-        told = await peer.recv_multipart()
-        assert msgspec.msgpack.decode(told[0])[0] == VERSION
+        frames = await peer.recv_multipart()
+        assert msgspec.msgpack.decode(frames[0])[0] == VERSION
     assert await a[name].request("b", "echo", b"alive", timeout_s=20) == b"alive"
     assert b[name].statistics()["dropped"]["frames"] > 0
 

@@ -74,11 +74,11 @@ class Driver:
 
     def wait_for_progress(self):
         """Wait for ROUNDS more increments and one evaluation."""
-        wanted = {"counted": ROUNDS, "evaluated": 1}
-        while any(left > 0 for left in wanted.values()):
+        expected = {"counted": ROUNDS, "evaluated": 1}
+        while any(left > 0 for left in expected.values()):
             line = self._process.stdout.readline().strip()
-            assert line in wanted, f"the program ended: {line!r}, {self._process.wait(10)}"
-            wanted[line] -= 1
+            assert line in expected, f"the program ended: {line!r}, {self._process.wait(10)}"
+            expected[line] -= 1
 
     def end(self):
         """Stop the client and assert that nothing was lost, repeated or rejected."""

@@ -49,9 +49,11 @@ def record_surface(release):
 
 def dumped():
     """Dump the PostgreSQL tables as SQL that is independent of server version and schema."""
-    told = subprocess.run(["pg_dump", "--inserts", "--no-owner", POSTGRES], capture_output=True, check=True, text=True)
-    kept = [line for line in told.stdout.splitlines() if line and not re.match(r"--|\\|SET |SELECT .*set_config", line)]
-    return "\n".join(kept).replace("public.", "") + "\n"
+    dump = subprocess.run(["pg_dump", "--inserts", "--no-owner", POSTGRES], capture_output=True, check=True, text=True)
+    lines = [
+        line for line in dump.stdout.splitlines() if line and not re.match(r"--|\\|SET |SELECT .*set_config", line)
+    ]
+    return "\n".join(lines).replace("public.", "") + "\n"
 
 
 async def write():
@@ -76,16 +78,16 @@ async def write():
         async with meshnode.Node(config, app=app) as node:
             await set_variables(node.variables)
             for url in ("sqlite:///runs.db", f"file://{os.getcwd()}/runs", POSTGRES):
-                await keep_runs(node, url, "asked" if has_models else None)
+                await store_runs(node, url, "asked" if has_models else None)
             if has_models:
                 async with client_of(node) as client:
                     limit = {"user": "alice", "requests": 60, "budget": "2/month"}
                     (await client.post("/models/limits", json=limit)).raise_for_status()
                 await exhaust_budget(node)
-        async with meshnode.Node(config, app=app) as node:  # what is there after a restart
+        async with meshnode.Node(config, app=app) as node:  # the state after a restart
             async with meshnode.Node(guest.model_copy(update={"seeds": (node.ready["gossip"],)})):
                 pass  # so that each has a peer to remember
-            return await told(node, has_models)
+            return await collect_report(node, has_models)
 
 
 async def set_variables(variables):
@@ -102,15 +104,15 @@ async def set_variables(variables):
     await variables.set("style", "rich")
 
 
-async def keep_runs(node, url, asking):
+async def store_runs(node, url, model_program):
     """Store an evaluation, an optimisation and, if supported, an evaluation that calls a model."""
     data = [{"text": text, "answer": text[::-1]} for text in ("abc", "né", "x" * 40, "wrong")]
     data[-1]["answer"] = "?"
     result = await node.evaluate("reverse", data, metric="same", runs=url)
     assert (result.score, result.examples) == (75.0, 4)
     await node.optimize("reverse", data, runs=url, metric="same", variables=["temperature"], budget=4)
-    if asking is not None:
-        result = await node.evaluate(asking, data, metric="same", runs=url)
+    if model_program is not None:
+        result = await node.evaluate(model_program, data, metric="same", runs=url)
         assert (result.score, result.failed) == (25.0, 0)
 
 
@@ -119,7 +121,7 @@ async def exhaust_budget(node):
     async with client_of(node) as client:
         for budget, status in (("5/ever", 200), ("0.001/ever", 402)):
             (await client.post("/models/limits", json={"user": "bob", "budget": budget})).raise_for_status()
-            assert (got := await chat_status(node, "bob")) == status, got
+            assert (actual := await chat_status(node, "bob")) == status, actual
 
 
 async def chat_status(node, user):
@@ -130,7 +132,7 @@ async def chat_status(node, user):
         return (await client.post("/v1/chat/completions", json=request, headers=headers)).status_code
 
 
-async def told(node, has_models):
+async def collect_report(node, has_models):
     """Return the state that the node reports."""
     names = ("temperature", "retries", "greeting", "careful", "style")
     found = {

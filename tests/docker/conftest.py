@@ -71,13 +71,13 @@ def image(engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Ite
         shutil.copy(authorities, context / "docker" / "certificates" / "test.crt")
     base = os.environ.get("MESHNODE_TEST_BASE_IMAGE")
     # Without registry access, the package index may only be reachable from the host network.
-    how: dict[str, Any] = {"buildargs": {"BASE_IMAGE": base}, "network_mode": "host"} if base else {}
+    build_options: dict[str, Any] = {"buildargs": {"BASE_IMAGE": base}, "network_mode": "host"} if base else {}
     building = DockerImage(
         path=context,
         docker_client_kw=CLIENT,
         dockerfile_path="docker/Dockerfile",
         tag=f"meshnode-test:{SESSION_ID[:8]}",
-        **how,
+        **build_options,
     )
     try:
         building.build()

@@ -18,7 +18,7 @@ from testcontainers.core.network import Network
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.waiting import wait_until
 
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 GOSSIP, HTTP = 7700, 7705
 APP = Path(__file__).with_name("app.py")
 Container: TypeAlias = Any  # our docker/ folder hides the library's types from mypy
@@ -107,7 +107,7 @@ class Node:
 
     def stop(self) -> int:
         """Send SIGTERM and return the exit code, keeping the volume."""
-        self.container.stop(timeout=int(PATIENCE_S))
+        self.container.stop(timeout=int(TIMEOUT_S))
         return int(self.container.wait()["StatusCode"])
 
     def start(self) -> None:

@@ -58,8 +58,8 @@ def compose(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Comp
         containers, networks, volumes = left_of(engine, project)
         for container in containers:
             container.remove(force=True, v=True)
-        for rest in (*networks, *volumes):
-            rest.remove()
+        for resource in (*networks, *volumes):
+            resource.remove()
 
 
 def left_of(engine: DockerClient, project: str) -> tuple[list[Any], list[Any], list[Any]]:
@@ -89,8 +89,8 @@ def test_the_composed_mesh_comes_up_answers_and_goes_down(
     wait_until(lambda: list(founder.states().values()) == ["alive"] * 3, "the founder and two joiners")
     joiner = next(name for name in founder.states() if name != "founder")
     wait_until(lambda: founder.succeeds("call", "echo", '{"hello": "mesh"}', "--to", joiner), "a call of a joiner")
-    ask = "import urllib.request as r; r.urlopen('http://model:8000/v1/models', timeout=30)"
-    wait_until(lambda: founder.container.exec_run(["python3", "-c", ask]).exit_code == 0, "the model server")
+    probe = "import urllib.request as r; r.urlopen('http://model:8000/v1/models', timeout=30)"
+    wait_until(lambda: founder.container.exec_run(["python3", "-c", probe]).exit_code == 0, "the model server")
     down = compose("down", "--volumes")
     assert down.returncode == 0, down.stderr
     assert left_of(engine, project) == ([], [], [])

@@ -42,7 +42,7 @@ def _overview() -> Iterator[str]:
         yield f"| [`{name}`](#meshnode-{name}) | {_cell(_first_sentence(command))} |"
 
 
-def _command(name: str, told: dict[str, set[str]], above: click.Context | None = None) -> Iterator[str]:
+def _command(name: str, documented: dict[str, set[str]], above: click.Context | None = None) -> Iterator[str]:
     parent = above or click.Context(cli, info_name="meshnode")
     assert isinstance(parent.command, click.Group)
     command = parent.command.get_command(parent, name)
@@ -59,17 +59,17 @@ def _command(name: str, told: dict[str, set[str]], above: click.Context | None =
         if isinstance(one, click.Option) and not COMMON.intersection(one.opts)
     }
     path = context.command_path
-    like = next((other for other, its in told.items() if len(its & options.keys()) > MANY), None)
-    told[path] = set(options)
+    like = next((other for other, its in documented.items() if len(its & options.keys()) > MANY), None)
+    documented[path] = set(options)
     if like is not None:
         yield f"\nIt takes the options of [`{like}`](#{like.replace(' ', '-')})."
-        options = {option: text for option, text in options.items() if option not in told[like]}
+        options = {option: text for option, text in options.items() if option not in documented[like]}
     if options:
         yield "\n| option | |\n|---|---|"
         yield from (f"| `{_cell(option)}` | {_cell(text or '')} |" for option, text in options.items())
     if isinstance(command, click.Group):
         for inner in command.list_commands(context):
-            yield from _command(inner, told, context)
+            yield from _command(inner, documented, context)
 
 
 def _first_sentence(command: click.Command) -> str:

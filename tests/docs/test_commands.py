@@ -14,7 +14,7 @@ from tests.docs import commands
 from tests.docs.pages import PAGES, Piece, blocks, code
 
 PROMPT = re.compile(r"^(host-\w+\$|[A-Z_]+=\S*)$")
-NO_ARGUMENTS = {"…", "..."}  # what the reader fills in
+NO_ARGUMENTS = {"…", "..."}  # placeholders for the reader
 
 
 def shell_commands(text: str) -> Iterator[list[str]]:
@@ -29,7 +29,7 @@ def shell_commands(text: str) -> Iterator[list[str]]:
         if word and set(word) <= set("();<>|&\n"):
             yield words
             words = []
-        elif "\n" in word:  # what `sh -c` is given
+        elif "\n" in word:  # the script passed to `sh -c`
             yield from shell_commands(word)
         else:
             words.append(word)
@@ -40,24 +40,24 @@ def arguments(words: list[str]) -> list[str] | None:
     """Return the arguments of a direct or containerized `meshnode` invocation, or None."""
     while words and PROMPT.match(words[0]):
         words = words[1:]
-    for place, word in enumerate(words):
-        if word == "meshnode" and (place == 0 or COMMANDS.keys() & words[place + 1 : place + 2]):
-            return [each for each in words[place + 1 :] if each not in NO_ARGUMENTS]
+    for position, word in enumerate(words):
+        if word == "meshnode" and (position == 0 or COMMANDS.keys() & words[position + 1 : position + 2]):
+            return [each for each in words[position + 1 :] if each not in NO_ARGUMENTS]
     return None
 
 
-def parse(given: list[str]) -> None:
+def parse(argv: list[str]) -> None:
     """Parse arguments with click, ignoring missing files. Raises UsageError."""
     context, command = click.Context(cli, info_name="meshnode"), cli
-    while isinstance(command, click.Group) and given and not given[0].startswith("-"):
-        found = command.get_command(context, given[0])
+    while isinstance(command, click.Group) and argv and not argv[0].startswith("-"):
+        found = command.get_command(context, argv[0])
         if found is None:
             if command.invoke_without_command:
                 break
-            raise click.UsageError(f"there is no {context.command_path} {given[0]}")
-        context = click.Context(found, info_name=given[0], parent=context)
-        command, given = found, given[1:]
-    values, rest, _ = command.make_parser(context).parse_args(list(given))
+            raise click.UsageError(f"there is no {context.command_path} {argv[0]}")
+        context = click.Context(found, info_name=argv[0], parent=context)
+        command, argv = found, argv[1:]
+    values, rest, _ = command.make_parser(context).parse_args(list(argv))
     if rest:
         raise click.UsageError(f"it does not take {rest}")
     for option in command.get_params(context):
@@ -71,17 +71,17 @@ def parse(given: list[str]) -> None:
 def lines() -> Iterator[tuple[Piece, list[str]]]:
     for block in (block for page in PAGES for block in blocks(page) if block.language == "sh"):
         for words in shell_commands(block.text):
-            if (given := arguments(words)) is not None:
-                yield block, given
+            if (argv := arguments(words)) is not None:
+                yield block, argv
 
 
 def test_commands_in_blocks_parse() -> None:
     found, refused = list(lines()), []
-    for block, given in found:
+    for block, argv in found:
         try:
-            parse(given)
+            parse(argv)
         except click.UsageError as error:
-            refused.append(f"{block} meshnode {shlex.join(given)}: {error.format_message()}")
+            refused.append(f"{block} meshnode {shlex.join(argv)}: {error.format_message()}")
     assert len(found) > 50
     assert refused == []
 
@@ -103,8 +103,8 @@ def test_commands_within_text_exist_with_their_flags() -> None:
             command = inner
         options = command.get_params(click.Context(command))
         flags = {flag for option in options for flag in (*option.opts, *option.secondary_opts)}
-        given = {word.partition("=")[0].rstrip(",") for word in words if word.startswith("--")}
-        unknown += [f"{piece} {piece.text}: {flag}" for flag in given - flags if command is not cli]
+        used = {word.partition("=")[0].rstrip(",") for word in words if word.startswith("--")}
+        unknown += [f"{piece} {piece.text}: {flag}" for flag in used - flags if command is not cli]
     assert unknown == []
 
 

@@ -19,13 +19,13 @@ def test_the_first_program_is_evaluated(tmp_path: Path) -> None:
     for block in first:
         if block.language in FILES:
             (tmp_path / FILES[block.language]).write_text(block.text)
-    folder, said = tmp_path, []
+    folder, outputs = tmp_path, []
     for words in (words for block in first if block.language == "sh" for words in shell_commands(block.text)):
-        given = arguments(words) or [""]
+        argv = arguments(words) or [""]
         if words[:1] == ["cd"]:
             folder /= words[1]
-        elif given[0] == "init" or (given[0] == "eval" and "--app" in given):
-            done = COMMANDS.run(*given, env=dict(os.environ), cwd=folder, timeout_s=120)
+        elif argv[0] == "init" or (argv[0] == "eval" and "--app" in argv):
+            done = COMMANDS.run(*argv, env=dict(os.environ), cwd=folder, timeout_s=120)
             assert done.returncode == 0, done.stderr
-            said.append(done.stdout)
-    assert "\nfailed    0\n" in said[-1]
+            outputs.append(done.stdout)
+    assert "\nfailed    0\n" in outputs[-1]

@@ -86,7 +86,7 @@ async def test_documented_routes_match_the_served_routes() -> None:
 
 
 def test_documented_environment_variables_are_used() -> None:
-    sources = [path for place in ("meshnode", "docker", "examples") for path in (ROOT / place).rglob("*")]
+    sources = [path for folder in ("meshnode", "docker", "examples") for path in (ROOT / folder).rglob("*")]
     texts = [
         path.read_text()
         for path in sources

@@ -51,9 +51,9 @@ def test_python_in_the_docs_type_checks(tmp_path: Path) -> None:
         if found := python(page):
             (tmp_path / f"page_{page.stem.lower()}.py").write_text(as_function(page, found, KNOWN))
     files = sorted(map(str, tmp_path.iterdir()))
-    told, failed, _ = api.run([*files, "--config-file", str(ROOT / "pyproject.toml"), "--no-error-summary"])
+    report, failed, _ = api.run([*files, "--config-file", str(ROOT / "pyproject.toml"), "--no-error-summary"])
     assert failed == ""
-    assert [line.rpartition("/page_")[2] for line in told.splitlines() if not OWN.search(line)] == []
+    assert [line.rpartition("/page_")[2] for line in report.splitlines() if not OWN.search(line)] == []
 
 
 def test_names_within_text_exist_and_the_reference_has_all() -> None:
@@ -87,12 +87,12 @@ async def test_page_examples_print_the_documented_output(
     (tmp_path / f"{module}.py").write_text(app)
     monkeypatch.syspath_prepend(tmp_path)  # takes away what loading the app adds, too
     lines = page.read_text().splitlines()
-    wanted, printed = [], []
+    expected, printed = [], []
 
     def show(*values: Any) -> None:
         _, behind, comment = lines[sys._getframe(1).f_lineno - 1].partition("  # ")
         if behind:
-            wanted.append(comment)
+            expected.append(comment)
             printed.append(" ".join(map(str, values)))
 
     around: dict[str, Any] = {"print": show, "meshnode": meshnode}
@@ -105,4 +105,4 @@ async def test_page_examples_print_the_documented_output(
                 await node.variables.get("any", None, consistency="linearizable")
             around.update(node=node, mesh=mesh)
             await around["page"]()
-    assert printed == wanted != []
+    assert printed == expected != []

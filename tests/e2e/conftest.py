@@ -145,11 +145,11 @@ class Cluster:
         replica_count = min(VOTERS, len(nodes))
         count = replica_count if replica_count % 2 else replica_count - 1
 
-        def settled() -> bool:
+        def converged() -> bool:
             replicas = [one for one in map(self.status, nodes) if one["node_id"] in one["voters"] + one["learners"]]
             return len(replicas) == replica_count and have_voters(replicas, count)
 
-        wait_until(settled, f"{count} voters")
+        wait_until(converged, f"{count} voters")
 
     def leader(self, *nodes: RunningNode) -> RunningNode:
         """Wait until one of these nodes leads, and return it."""
@@ -171,12 +171,12 @@ class Cluster:
         return json.loads(self.meshnode(*arguments, "--json").stdout)
 
     def members(self, node: RunningNode) -> list[dict[str, Any]]:
-        answer: list[dict[str, Any]] = self._get(node, "/members")
-        return answer
+        response: list[dict[str, Any]] = self._get(node, "/members")
+        return response
 
     def status(self, node: RunningNode) -> dict[str, Any]:
-        answer: dict[str, Any] = self._get(node, "/status")
-        return answer
+        response: dict[str, Any] = self._get(node, "/status")
+        return response
 
     def _get(self, node: RunningNode, path: str) -> Any:
         try:

@@ -46,12 +46,12 @@ class ModelServer:
     def settle(self) -> None:
         """Wait until requests stop; workers may still send some after their coordinator has died."""
 
-        def at_rest() -> bool:
+        def is_idle() -> bool:
             before = self.statistics()
             time.sleep(0.3)
             return bool(before["in_flight"] == 0 and self.statistics() == before)
 
-        wait_until(at_rest, "the model to be idle")
+        wait_until(is_idle, "the model to be idle")
 
     def signal(self, number: signal.Signals) -> None:
         assert self._process is not None

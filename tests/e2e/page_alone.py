@@ -64,18 +64,18 @@ def variable(name: str, value: Any, kind: str = "str") -> dict[str, Any]:
 def show(
     page: Page,
     sections: dict[str, Any],
-    answers: dict[str, Any] | None = None,
+    responses: dict[str, Any] | None = None,
     refusals: dict[str, int] | None = None,
     path: str = "/",
 ) -> None:
     """Open the dashboard with `sections` as the mesh status.
 
-    `answers` maps paths to JSON responses; `refusals` maps paths to error statuses.
+    `responses` maps paths to JSON responses; `refusals` maps paths to error statuses.
     """
     fields = {"hello": {"name": "alpha", "node_id": "alpha", "mesh_id": "m", "edits": False}, **sections}
-    known = {**DEFAULT_RESPONSES, **(answers or {})}
+    known = {**DEFAULT_RESPONSES, **(responses or {})}
 
-    def answer(route: Route) -> None:
+    def respond(route: Route) -> None:
         requested = urlsplit(route.request.url).path
         if requested == "/events":
             route.fulfill(content_type="text/event-stream", body=f"retry: 600000\ndata: {json.dumps(fields)}\n\n")
@@ -87,7 +87,7 @@ def show(
             name, media_type = _FILES["/runs" if requested.startswith("/runs/") else requested]
             route.fulfill(content_type=media_type, body=(files("meshnode.server") / "dashboard" / name).read_bytes())
 
-    page.route(f"{ADDRESS}/**", answer)
+    page.route(f"{ADDRESS}/**", respond)
     page.goto(f"{ADDRESS}{path}")
     if path == "/":
         page.wait_for_function("state.hello && !frame")  # received and drawn

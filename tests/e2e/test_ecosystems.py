@@ -44,9 +44,9 @@ async def test_no_call_is_lost_while_roles_and_a_node_are_killed(cluster: Cluste
         async def call(number: int) -> None:
             async with semaphore:
                 inputs = {"question": f"q{number}", "seconds": 0.1}
-                said = await client.ecosystems.call("inference", inputs, timeout_s=100.0)
-                assert said["answer"] == f"Q{number}"
-                done.append(said)
+                result = await client.ecosystems.call("inference", inputs, timeout_s=100.0)
+                assert result["answer"] == f"Q{number}"
+                done.append(result)
 
         async def strike() -> None:
             """Kill a process of each role, and a whole node halfway through."""
@@ -102,9 +102,9 @@ def test_pushed_app_deploys_and_updates_its_ecosystem(cluster: Cluster) -> None:
         "b", sender.seed, app="app:app", arguments=("--accept-apps", str(cluster.folder / "apps"), "--workers", "1")
     )
     folder.mkdir()
-    for role, said in (("one", "first"), ("two", "second")):
-        (folder / "app.py").write_text(SENT.format(role=role, said=said))
+    for role, expected in (("one", "first"), ("two", "second")):
+        (folder / "app.py").write_text(SENT.format(role=role, said=expected))
         cluster.meshnode("app", "push", str(folder), "--node", "a")
         names = {"sent.coordinator", f"sent.{role}"}
         wait_until(lambda names=names: {one["role"] for one in roles(host)} == names, f"the role {role}")
-        assert cluster.json("call", "sent", "{}", "--to", "b", "--node", "a") == {"answer": said}
+        assert cluster.json("call", "sent", "{}", "--to", "b", "--node", "a") == {"answer": expected}

@@ -21,8 +21,8 @@ def mesh(cluster: Cluster) -> Cluster:
 
 
 def start(mesh: Cluster, name: str, *seeds: str, data: Path | None = None, more: tuple[str, ...] = ()) -> RunningNode:
-    kept = ("--data-dir", str(data)) if data is not None else ()
-    return mesh.start(name, *seeds, app=None, arguments=("--workers", "0", *kept, *more))
+    data_flags = ("--data-dir", str(data)) if data is not None else ()
+    return mesh.start(name, *seeds, app=None, arguments=("--workers", "0", *data_flags, *more))
 
 
 def found(mesh: Cluster, at: RunningNode, name: str) -> list[dict[str, Any]]:
@@ -74,8 +74,8 @@ def test_a_copied_data_directory_is_refused_and_its_holder_named(mesh: Cluster) 
         check=False,
     )  # fmt: skip
     assert copy.returncode == 1
-    for told in (original.ready["node_id"], "'original'", original.seed, "empty data directory"):
-        assert told in copy.stderr
+    for expected in (original.ready["node_id"], "'original'", original.seed, "empty data directory"):
+        assert expected in copy.stderr
     assert original.process.poll() is None
     wait_until(lambda: alive(mesh, seed, seed, original), "the original to stay alive")
 
@@ -111,8 +111,8 @@ def test_an_event_reaches_every_node_and_a_query_gathers_their_answers(mesh: Clu
     expected = [("node-1", {"version": 2}), ("node-2", {"version": 2})]
 
     def recalled() -> bool:
-        answers = mesh.meshnode("query", "recall", "--node", "node-2", "--json", check=False)
-        return [(one["name"], one["answer"]) for one in json.loads(answers.stdout)] == expected
+        responses = mesh.meshnode("query", "recall", "--node", "node-2", "--json", check=False)
+        return [(one["name"], one["answer"]) for one in json.loads(responses.stdout)] == expected
 
     wait_until(recalled, "both nodes to recall the event")
     nobody = mesh.meshnode("query", "unheard", "--timeout", "0.1", "--node", "node-1", check=False)

@@ -21,9 +21,9 @@ CALLS = 60  # from all nodes at once
 async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     arrived: list[float] = []
 
-    async def count(asked: Any, write: Any) -> None:
+    async def count(request: Any, write: Any) -> None:
         arrived.append(time.monotonic())
-        await completion("hello")(asked, write)
+        await completion("hello")(request, write)
 
     async with Stub(count) as stub:
         models = tmp_path / "models.toml"
@@ -31,18 +31,18 @@ async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_pa
         nodes = await asyncio.to_thread(cluster.start_many, NODES, "--models", str(models))
         key = (await asyncio.to_thread(cluster.json, "models", "env", "--node", "node-1"))["OPENAI_API_KEY"]
 
-        async def ask(client: httpx.AsyncClient, node: RunningNode, number: int) -> bool:
+        async def send_request(client: httpx.AsyncClient, node: RunningNode, number: int) -> bool:
             body = {"model": "gpt", "messages": [{"role": "user", "content": str(number)}]}
             try:
-                answer = await client.post(f"http://{node.http}/v1/chat/completions", json=body)
+                response = await client.post(f"http://{node.http}/v1/chat/completions", json=body)
             except httpx.HTTPError:
                 return False  # it was killed
-            return answer.status_code == 200
+            return response.status_code == 200
 
         headers = {"authorization": f"Bearer {key}"}
         async with httpx.AsyncClient(headers=headers, timeout=None, limits=httpx.Limits()) as client:
-            began = time.monotonic()
-            asked = [asyncio.ensure_future(ask(client, nodes[n % NODES], n)) for n in range(CALLS)]
+            started = time.monotonic()
+            calls = [asyncio.ensure_future(send_request(client, nodes[n % NODES], n)) for n in range(CALLS)]
             # The lower bound comes first, because quota leased to the killed node is lost for a minute.
             await asyncio.to_thread(wait_until, lambda: len(arrived) >= LIMIT // 2, "half of the limit to be used")
             killed = await asyncio.to_thread(cluster.leader, *nodes)
@@ -51,13 +51,13 @@ async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_pa
 
             def all_wait_or_are_done() -> bool:
                 waiting = sum(get(successor.http, "/models/limits?model=gpt")["waiting"].values())
-                return waiting + sum(one.done() for one in asked) >= CALLS
+                return waiting + sum(one.done() for one in calls) >= CALLS
 
             await asyncio.to_thread(wait_until, all_wait_or_are_done, "all others to wait for the limit")
-            assert sum(at < began + 60 for at in arrived) <= LIMIT
-            for one in asked:
+            assert sum(at < started + 60 for at in arrived) <= LIMIT
+            for one in calls:
                 one.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await asyncio.gather(*calls, return_exceptions=True)
 
 
 async def test_killed_node_recovers_its_budget_lease(cluster: Cluster, tmp_path: Path) -> None:
@@ -78,8 +78,8 @@ async def test_killed_node_recovers_its_budget_lease(cluster: Cluster, tmp_path:
         body = {"model": "gpt", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 1000}
         async with httpx.AsyncClient(headers={"authorization": f"Bearer {key}"}, timeout=None) as client:
             for _ in range(3):
-                answer = await client.post(f"http://{node.http}/v1/chat/completions", json=body)
-                assert answer.status_code == 200
+                response = await client.post(f"http://{node.http}/v1/chat/completions", json=body)
+                assert response.status_code == 200
             stub.answer_by(hang)
             in_flight = asyncio.ensure_future(client.post(f"http://{node.http}/v1/chat/completions", json=body))
             await hangs.wait()

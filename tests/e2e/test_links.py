@@ -14,7 +14,7 @@ from meshnode import App, Config, Node
 from tests.waiting import until
 
 NODES, VOTERS = 12, 5
-PATIENCE_S = 150.0
+TIMEOUT_S = 150.0
 
 app = App()
 
@@ -41,7 +41,7 @@ async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
                 voters=VOTERS,
                 gossip_profile="local",
                 leave_timeout_s=0.1,
-                join_timeout_s=PATIENCE_S,
+                join_timeout_s=TIMEOUT_S,
             )
             nodes.append(await stack.enter_async_context(Node(config, app=app)))
         yield nodes
@@ -51,8 +51,8 @@ def ends(nodes: list[Node]) -> dict[str, int]:
     """Count link endpoints per channel across all nodes; each link has two."""
     counted: dict[str, int] = {}
     for node in nodes:
-        for channel, told in node.status()["channels"].items():
-            counted[channel] = counted.get(channel, 0) + told["links"]
+        for channel, stats in node.status()["channels"].items():
+            counted[channel] = counted.get(channel, 0) + stats["links"]
     return counted
 
 
@@ -71,17 +71,17 @@ async def test_idle_mesh_keeps_few_links_and_closes_unused_ones(nodes: list[Node
             and held["telemetry"] == held["real_time"] == 0
         )
 
-    await until(all_alive, within_s=PATIENCE_S)
-    await until(idle, within_s=PATIENCE_S)
-    asked = [(one, other) for one in nodes[:5] for other in nodes if other is not one]
+    await until(all_alive, within_s=TIMEOUT_S)
+    await until(idle, within_s=TIMEOUT_S)
+    pairs = [(one, other) for one in nodes[:5] for other in nodes if other is not one]
     before = most = ends(nodes)["inference"]
-    calls = [one.call(other.node_id, "echo", other.name, timeout_s=PATIENCE_S) for one, other in asked]
-    for answer in asyncio.as_completed(calls):
-        assert await answer in {node.name for node in nodes}
+    calls = [one.call(other.node_id, "echo", other.name, timeout_s=TIMEOUT_S) for one, other in pairs]
+    for response in asyncio.as_completed(calls):
+        assert await response in {node.name for node in nodes}
         most = max(most, ends(nodes)["inference"])  # with slow calls, the first links may already be closed
     assert most > before, "calls are made over links"
-    await until(idle, within_s=PATIENCE_S)
+    await until(idle, within_s=TIMEOUT_S)
     # Closing an idle link is not a failure, and the next call reopens it.
     assert not any(one.state == "dead" for node in nodes for one in node.members())
-    await until(all_alive, within_s=PATIENCE_S)  # a stalled node may be suspected briefly
-    assert await nodes[3].call(nodes[10].node_id, "echo", "again", timeout_s=PATIENCE_S) == "again"
+    await until(all_alive, within_s=TIMEOUT_S)  # a stalled node may be suspected briefly
+    assert await nodes[3].call(nodes[10].node_id, "echo", "again", timeout_s=TIMEOUT_S) == "again"

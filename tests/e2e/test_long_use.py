@@ -60,7 +60,7 @@ def resource_usage(pid: int, tasks: int, status: Mapping[str, Any]) -> Sample:
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
         "threads": len(os.listdir(f"/proc/{pid}/task")),
         "tasks": tasks,
-        "queued": sum(channel[what] for channel in channels for what in ("queued", "in_flight", "serving")),
+        "queued": sum(channel[metric] for channel in channels for metric in ("queued", "in_flight", "serving")),
     }
 
 
@@ -152,14 +152,14 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
         started, number = time.monotonic(), 0
         while len(samples) < SAMPLES:
             number += 1
-            began = time.monotonic()
+            started_at = time.monotonic()
             await run_with_watchdog(use(node, mesh, number), mesh)
             assert not watching.done()
             # Sample between rounds, when no temporary client is connected.
             if time.monotonic() - started >= (len(samples) + 1) * MINUTES * 60 / SAMPLES:
                 samples.append(await sample(node, mesh))
                 print(json.dumps(samples[-1]), flush=True)
-            await asyncio.sleep(max(0.0, began + ROUND_S - time.monotonic()))
+            await asyncio.sleep(max(0.0, started_at + ROUND_S - time.monotonic()))
         watching.cancel()
         of = kinds(node, mesh)
     assert seen
@@ -169,13 +169,13 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
     grown = []
     for name in samples[0]:
         stats = {}
-        for what in samples[0][name]:
+        for metric in samples[0][name]:
             first, half, last = (
-                median(each[name][what] for each in some)
+                median(each[name][metric] for each in some)
                 for some in (warm[:part], warm[middle : middle + part], warm[-part:])
             )
-            stats[what] = [round(first, 1), round(half, 1), round(last, 1)]
+            stats[metric] = [round(first, 1), round(half, 1), round(last, 1)]
             if last > 1.05 * first + 2:
-                grown.append(f"{what} of {name}, {of[name]}: {first:.1f} to {last:.1f}")
+                grown.append(f"{metric} of {name}, {of[name]}: {first:.1f} to {last:.1f}")
         print(f"{name}, {of[name]}", json.dumps(stats))
     assert not grown

@@ -37,7 +37,7 @@ class PausingModelServer:
         self._thread.start()
         asyncio.run_coroutine_threadsafe(self.stub.__aenter__(), self.loop).result()
 
-    async def answer(self, asked: RecordedRequest, write: Write) -> None:
+    async def answer(self, request: RecordedRequest, write: Write) -> None:
         words = streamed("Because ", MARKUP, " scatters.")
         count = 0
 
@@ -48,7 +48,7 @@ class PausingModelServer:
                 await self.go_on.wait()
             await write(text)
 
-        await words(asked, held)
+        await words(request, held)
 
     def let(self, on: bool) -> None:
         self.loop.call_soon_threadsafe(self.go_on.set if on else self.go_on.clear)

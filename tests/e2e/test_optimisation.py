@@ -78,9 +78,9 @@ def test_optimize_finds_a_better_state_within_the_rate_limit(
 
     [listed] = (run for run in cluster.json("runs", "list") if run["kind"] == "optimisation")
     assert (listed["run_id"], listed["kind"], listed["state"]) == (found["run"], "optimisation", "done")
-    told = cluster.json("runs", "show", found["run"])
-    assert told["trials"] == found["trials"]
-    assert [point["value"] for point in told["history"] if point["name"] == "best"][-1] == found["score"]
+    details = cluster.json("runs", "show", found["run"])
+    assert details["trials"] == found["trials"]
+    assert [point["value"] for point in details["history"] if point["name"] == "best"][-1] == found["score"]
     shown = cluster.meshnode("runs", "show", found["run"]).stdout
     assert "score of each trial, and the best so far" in shown
     assert "●" in shown
@@ -94,14 +94,14 @@ def test_killed_optimisation_resumes_without_repeating_requests(
     options = ("--strategy", "genetic", "--budget", "7", "--demos", "8", "--checkpoint-every", "3", "--rate", "100")
     arguments = ("optimize", "word_of", data, "--metric", "exact", *options, "--node", "node-1", "--json")
     whole = cluster.json(*arguments[:-1])
-    asked_for_all = model.asked
-    assert asked_for_all == whole["evaluated"]
+    total_requests = model.asked
+    assert total_requests == whole["evaluated"]
 
     killed = subprocess.Popen(
         [sys.executable, "-m", "meshnode", *arguments], cwd=ROOT, env=cluster.environment, stdout=subprocess.PIPE
     )
     try:
-        wait_until(lambda: model.asked >= asked_for_all + asked_for_all // 3, "a third of the runs")
+        wait_until(lambda: model.asked >= total_requests + total_requests // 3, "a third of the runs")
     finally:
         killed.send_signal(signal.SIGKILL)
         killed.communicate(timeout=PATIENCE_S)
@@ -111,8 +111,8 @@ def test_killed_optimisation_resumes_without_repeating_requests(
     run: Any = next(run for run in store.list_runs() if run.run_id != whole["run"])
     journalled = len(store.load_finished(run.run_id, limit=10_000))
     store.close()
-    assert 0 < journalled < asked_for_all
+    assert 0 < journalled < total_requests
 
     resumed = cluster.json(*arguments[:-1], "--resume", run.run_id)
     assert (resumed["score"], resumed["trials"]) == (whole["score"], whole["trials"])
-    assert resumed["evaluated"] == model.asked - before == asked_for_all - journalled
+    assert resumed["evaluated"] == model.asked - before == total_requests - journalled

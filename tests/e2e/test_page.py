@@ -31,10 +31,10 @@ def chromium() -> str:
     # The headless shell has the same engine, but does not build a browser window for each page.
     path = shutil.which("chromium-headless-shell") or shutil.which("chromium") or shutil.which("google-chrome")
     if path is None:
-        why = "no chromium here: apt-get install chromium-headless-shell"
+        reason = "no chromium here: apt-get install chromium-headless-shell"
         if os.environ.get("CI") == "true":
-            pytest.fail(why)
-        pytest.skip(why)
+            pytest.fail(reason)
+        pytest.skip(reason)
     return path
 
 
@@ -158,17 +158,17 @@ def test_editing_a_string_preserves_line_endings(mesh: Cluster, page: Page) -> N
         page.get_by_role("button", name="Set for all nodes").click()
         expect(page.locator("#editor")).not_to_be_visible(timeout=PATIENCE_MS)
 
-    def told(name: str) -> Any:
+    def described(name: str) -> Any:
         return get(first.http, f"/variables/{name}")
 
-    versions = {name: told(name)["version"] for name in texts}
+    versions = {name: described(name)["version"] for name in texts}
     for name, text in texts.items():
         edit(name, "")
-        assert (told(name)["value"], told(name)["version"]) == (text, versions[name]), "it was not changed"
+        assert (described(name)["value"], described(name)["version"]) == (text, versions[name]), "it was not changed"
     edit("prompt", "\n2. Judge.")
-    assert told("prompt")["value"] == "You are a judge.\n\n1. Read.\n2. Judge."
+    assert described("prompt")["value"] == "You are a judge.\n\n1. Read.\n2. Judge."
     edit("note", "\nthree")
-    assert told("note")["value"] == "one\r\ntwo\r\nthree"
+    assert described("note")["value"] == "one\r\ntwo\r\nthree"
 
 
 def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaints: list[str]) -> None:

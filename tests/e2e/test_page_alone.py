@@ -34,8 +34,8 @@ def test_long_value_is_truncated_and_expandable(
     text = "\n".join(f"Line {number} of a prompt that goes on." for number in range(1700))[:65_536]
     change = {"name": "prompt", "what": "set", "value": text, "writer": "alpha", "wall_ms": 1, "version": 2}
     show(page, {"members": [member("alpha")], "variables": [variable("prompt", text)], "changes": [change]})
-    for place in ("#variables .value", "#lately li"):
-        shown = page.locator(place)
+    for selector in ("#variables .value", "#lately li"):
+        shown = page.locator(selector)
         expect(shown).to_contain_text("Line 0 of a prompt")
         assert len(shown.inner_text()) < 300
         button = shown.get_by_role("button", name=f"all {len(text):,} characters")
@@ -58,25 +58,25 @@ def test_dead_or_silent_node_is_not_shown_as_busy(
 
     names = ("alpha", "gone", "mute")
 
-    def picture(at_s: float, *told: str, **states: str) -> dict[str, Any]:
+    def mesh_status(at_s: float, *reporting: str, **states: str) -> dict[str, Any]:
         voters = {"voters": list(names)}
         links = {
             one: [[peer, "inference", at_s * 90, at_s * 900, 0.001] for peer in names if peer != one] for one in names
         }
         members = [member(name, states.get(name, "alive"), busy=5) for name in names]
-        nodes = {f"node:{name}": node_status(name, at_s, links=links[name], busy=5, **voters) for name in told}
+        nodes = {f"node:{name}": node_status(name, at_s, links=links[name], busy=5, **voters) for name in reporting}
         return {"members": members, **nodes}
 
     def rings() -> list[str]:
         return page.locator("#mesh .node .work").evaluate_all("all => all.map(one => one.style.opacity)")
 
-    show(page, picture(1, *names))
-    push_update(page, picture(2, *names))
+    show(page, mesh_status(1, *names))
+    push_update(page, mesh_status(2, *names))
     expect(page.locator("#mesh .link.busy")).to_have_count(3)
     assert rings() == ["1", "1", "1"]
     # Its peers' links to it stay up for a while.
     silence = {"node:gone": None, "node:mute": None}
-    push_update(page, {**picture(3, "alpha", gone="dead", mute="suspect"), **silence})
+    push_update(page, {**mesh_status(3, "alpha", gone="dead", mute="suspect"), **silence})
     expect(page.locator("#mesh .link")).to_have_count(0)
     assert rings() == ["1", "0", "0"]
     for name in ("gone", "mute"):
@@ -122,11 +122,11 @@ def test_evaluation_links_to_its_run_if_stored(
 
     done = {"state": "done", "done": 9, "total": 9, "failed": 0, "score": 50.0, "nodes": {"alpha": 9}, "rate": 1.0}
     runs = {"here": "alpha", "there": "beta", "gone": None, "unkept": None}
-    told = [{**done, "number": i, "program": name, "run": name} for i, name in enumerate(runs)]
-    told[-1]["run"] = None
-    kept = [{"run_id": name, "node": node} for name, node in runs.items() if node]
-    sections = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1, evaluations=told)}
-    show(page, sections, {"/data/runs": kept})
+    evaluations = [{**done, "number": i, "program": name, "run": name} for i, name in enumerate(runs)]
+    evaluations[-1]["run"] = None
+    stored = [{"run_id": name, "node": node} for name, node in runs.items() if node]
+    sections = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1, evaluations=evaluations)}
+    show(page, sections, {"/data/runs": stored})
     link = page.locator("#evaluations").get_by_role("link")
     expect(link).to_have_text(["here", "there"])
     assert [one.get_attribute("href") for one in link.all()] == ["/runs/here", "/runs/there?node=beta"]
@@ -137,7 +137,7 @@ def test_evaluation_links_to_its_run_if_stored(
 
 
 #: Returns the x position of a character.
-PLACE = """(element, sign) => {
+POSITION = """(element, sign) => {
   const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = document.createRange();
   while (walker.nextNode()) {
     const at = walker.currentNode.data.indexOf(sign);
@@ -154,28 +154,32 @@ def test_bidi_value_does_not_reorder_the_following_text(page: Page) -> None:  # 
     for value in ("abc \u202e def", "abc \u2069\u202e def", "abc \u2067 def", "\u05d0\u05d1"):
         change = {"name": "note", "what": "set", "value": value, "writer": "w", "wall_ms": 1, "version": 2}
         show(page, {"members": [member("alpha")], "variables": [variable("note", value)], "changes": [change]})
-        said = page.locator("#lately li span").first
-        assert said.evaluate(PLACE, "(") < said.evaluate(PLACE, "w)") < said.evaluate(PLACE, ")")
+        event_text = page.locator("#lately li span").first
+        assert (
+            event_text.evaluate(POSITION, "(")
+            < event_text.evaluate(POSITION, "w)")
+            < event_text.evaluate(POSITION, ")")
+        )
 
 
 @pytest.mark.parametrize("width", [390, 1280])
 def test_long_names_fit_the_graph_without_overlapping(page: Page, width: int) -> None:  # noqa: F811
-    names = [f"{place}-{'long-name-of-a-node-' * 3}"[:64] for place in "abcdefg"]
+    names = [f"{letter}-{'long-name-of-a-node-' * 3}"[:64] for letter in "abcdefg"]
     page.set_viewport_size({"width": width, "height": 900})
     for count in (2, 4, 7):
         show(page, {"members": [member(name) for name in names[:count]]})
         shown = page.locator("#member-rows .name").all()
         assert [one.get_attribute("title") for one in shown] == names[:count]
-        picture = page.locator("#mesh").bounding_box()
+        diagram = page.locator("#mesh").bounding_box()
         labels = page.locator("#mesh .node text:nth-of-type(1)")
         assert any("…" in text for text in labels.all_text_contents()) or count == 2
         assert page.locator("#mesh .node title").all_text_contents() == names[:count]
         boxes = [one.bounding_box() for one in labels.all()]
-        assert picture
+        assert diagram
         for number, box in enumerate(boxes):
             assert box
-            assert picture["x"] <= box["x"]
-            assert box["x"] + box["width"] <= picture["x"] + picture["width"]
+            assert diagram["x"] <= box["x"]
+            assert box["x"] + box["width"] <= diagram["x"] + diagram["width"]
             for other in boxes[:number]:
                 assert other
                 apart = abs(box["y"] - other["y"]) >= box["height"] * 0.8
@@ -190,16 +194,16 @@ def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noq
     spent |= {"prompt_tokens": 9, "completion_tokens": 9}
     limit = {"for": "model", "name": "small", "requests_per_minute": 500}
     done = {"state": "done", "done": 1000, "total": 1000, "failed": 120, "score": 50.0, "nodes": {"a": 1, "b": 1}}
-    told = [{**done, "number": 1, "program": "judge", "run": None, "rate": 1.0}]
+    evaluations = [{**done, "number": 1, "program": "judge", "run": None, "rate": 1.0}]
     sections = {
         "members": [member("alpha")],
         "models": [OFFER],
-        "node:alpha": node_status("alpha", 1, evaluations=told),
+        "node:alpha": node_status("alpha", 1, evaluations=evaluations),
     }
     show(page, sections, {"/models/spent": [spent], "/models/limits": {"limits": [limit], "waiting": {}}})
     expect(page.locator("#cost-rows tr")).to_have_count(1)
     headings = page.locator("#costs th:visible")
-    at = {name: headings.get_by_text(name, exact=True).evaluate(PLACE, name[0]) for name in ("calls", "limit")}
+    at = {name: headings.get_by_text(name, exact=True).evaluate(POSITION, name[0]) for name in ("calls", "limit")}
     assert at["limit"] - at["calls"] > 36, "the headings overlap"
     origin = page.locator("#evaluations").get_by_text("from alpha")
     line = "one => one.getBoundingClientRect().height / parseFloat(getComputedStyle(one).lineHeight)"
@@ -231,8 +235,8 @@ def test_unknown_price_is_not_shown_as_zero(
     if unpriced is not None:  # older runs lack this field
         spent["unpriced_calls"] = unpriced
     about = {"run_id": "x", "program": "qa", "kind": "evaluation", "standing": "done", "created": 1, "metric": "exact"}
-    figures = {"score": 50.0, "done": 0, "failed": 0, "trials": [], "importance": [], "state_of_program": None}
-    run = {**about, **figures, "go_on": None, "by": None, "models": [], "summary": {"spent": spent}}
+    statistics = {"score": 50.0, "done": 0, "failed": 0, "trials": [], "importance": [], "state_of_program": None}
+    run = {**about, **statistics, "go_on": None, "by": None, "models": [], "summary": {"spent": spent}}
     scores = {"index": [], "score": [], "failed": []}
     show(page, {}, {"/data/runs/x": run, "/data/runs/x/scores": scores}, path="/runs/x")
     expect(page.locator("#about-figures div", has_text="spent").locator("dd")).to_have_text(said)

@@ -29,7 +29,7 @@ ALERTS = ROOT / "docker" / "prometheus" / "alerts.yml"
 DASHBOARD = ROOT / "docker" / "grafana" / "meshnode.json"
 METRIC = re.compile(r"\b(?:meshnode|process)_[a-z0-9_]+")
 APP = "tests.e2e.lm_app:app"
-PATIENCE_S = 180.0  # only reached when something is wrong
+TIMEOUT_S = 180.0  # only reached when something is wrong
 
 Series = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
@@ -41,10 +41,10 @@ def promtool() -> str:
     """The path of promtool. Required in CI; elsewhere its tests are skipped if it is missing."""
     path = shutil.which("promtool")
     if path is None:
-        why = "no promtool here: apt-get install prometheus"
+        reason = "no promtool here: apt-get install prometheus"
         if os.environ.get("CI") == "true":
-            pytest.fail(why)
-        pytest.skip(why)
+            pytest.fail(reason)
+        pytest.skip(reason)
     return path
 
 
@@ -62,7 +62,7 @@ class NodeScraper:
         (path,) = (cluster.folder / "run").rglob(f"{node.ready['node_id']}.json")
         record = json.loads(path.read_text())
         bearer = {"Authorization": f"Bearer {record['token']}"}
-        self.http = httpx.Client(base_url=f"http://{node.http}", headers=bearer, timeout=PATIENCE_S, verify=False)
+        self.http = httpx.Client(base_url=f"http://{node.http}", headers=bearer, timeout=TIMEOUT_S, verify=False)
 
     def close(self) -> None:
         self.http.close()
@@ -79,8 +79,8 @@ class NodeScraper:
         return total(self.series(), name, labels)
 
     def are_healthy(self, *components: str) -> bool:
-        told = self.http.get("/health").json()["components"]
-        return all(told[name]["status"] == "ok" for name in components)
+        reported = self.http.get("/health").json()["components"]
+        return all(reported[name]["status"] == "ok" for name in components)
 
     def write(self, variable: str, **body: Any) -> httpx.Response:
         return self.http.post(f"/variables/{variable}", json=body)
@@ -131,14 +131,14 @@ def start(cluster: Cluster, name: str, *seeds: str) -> RunningNode:
 
 
 def run_scenario(cluster: Cluster, model: ModelServer, first: RunningNode, second: NodeScraper) -> Scrapes:
-    began = second.series()
-    asked = cluster.meshnode("ask", "offered", "What is the capital of France?", "--node", second.node.http)
-    assert asked.stdout
+    initial = second.series()
+    reply = cluster.meshnode("ask", "offered", "What is the capital of France?", "--node", second.node.http)
+    assert reply.stdout
     assert second.write("depth", op="register", kind="int", value="1").status_code == 200
 
     # Half of these run on the other node; one of them kills its worker here or there.
     busy = scrape_while_busy(second, [*examples(24), {"text": 7, "answer": "fails"}])
-    busy = wait_until(lambda: busy or scrape_while_busy(second, examples(24)), "a worker at work", PATIENCE_S)
+    busy = wait_until(lambda: busy or scrape_while_busy(second, examples(24)), "a worker at work", TIMEOUT_S)
     # Kill one of this node's own workers.
 
     def killed() -> bool:
@@ -148,12 +148,12 @@ def run_scenario(cluster: Cluster, model: ModelServer, first: RunningNode, secon
             return True
         return False
 
-    wait_until(killed, "a worker to kill", PATIENCE_S)
-    wait_until(lambda: second.value("meshnode_worker_restarts_total"), "a worker that is started again", PATIENCE_S)
+    wait_until(killed, "a worker to kill", TIMEOUT_S)
+    wait_until(lambda: second.value("meshnode_worker_restarts_total"), "a worker that is started again", TIMEOUT_S)
 
-    with second.http.stream("GET", "/events") as looking:  # generates telemetry traffic
-        lines = looking.iter_lines()
-        wait_until(lambda: f"node:{first.ready['node_id']}" in next(lines), "the other node's status", PATIENCE_S)
+    with second.http.stream("GET", "/events") as stream:  # generates telemetry traffic
+        lines = stream.iter_lines()
+        wait_until(lambda: f"node:{first.ready['node_id']}" in next(lines), "the other node's status", TIMEOUT_S)
 
     # Require a different API key, so that the server rejects every request.
     key = cluster.folder / "key"
@@ -165,19 +165,19 @@ def run_scenario(cluster: Cluster, model: ModelServer, first: RunningNode, secon
         second.evaluate(examples(4))
         return second.value("meshnode_lm_requests_total", status="failed")
 
-    wait_until(lambda: refused() >= 3, "model errors", PATIENCE_S)
-    wait_until(lambda: second.are_healthy("storage", "consensus", "membership"), "a healthy mesh", PATIENCE_S)
+    wait_until(lambda: refused() >= 3, "model errors", TIMEOUT_S)
+    wait_until(lambda: second.are_healthy("storage", "consensus", "membership"), "a healthy mesh", TIMEOUT_S)
     working, text, health = second.series(), second.scrape(), second.http.get("/health").json()
 
     first.kill()
-    wait_until(lambda: not second.value("meshnode_raft_has_leader"), "the leader to be missed", PATIENCE_S)
-    wait_until(lambda: second.value("meshnode_members", state="dead"), "the death to be known", PATIENCE_S)
+    wait_until(lambda: not second.value("meshnode_raft_has_leader"), "the leader to be missed", TIMEOUT_S)
+    wait_until(lambda: second.value("meshnode_members", state="dead"), "the death to be known", TIMEOUT_S)
     assert second.write("depth", op="set", value="2", timeout_s=0.5).status_code in (503, 504)
-    orphaned, ailing = second.series(), second.http.get("/health").json()
+    orphaned, degraded = second.series(), second.http.get("/health").json()
 
     start(cluster, "node-1", second.node.seed)
-    wait_until(lambda: second.value("meshnode_raft_has_leader"), "the leader to be back", PATIENCE_S)
-    return Scrapes(began, busy, working, orphaned, second.series(), text, health, ailing)
+    wait_until(lambda: second.value("meshnode_raft_has_leader"), "the leader to be back", TIMEOUT_S)
+    return Scrapes(initial, busy, working, orphaned, second.series(), text, health, degraded)
 
 
 def scrape_while_busy(watched: NodeScraper, rows: list[dict[str, Any]]) -> Series | None:
@@ -206,9 +206,9 @@ MOVES: list[tuple[str, dict[str, str], str, str]] = [
     ("meshnode_wal_fsync_duration_seconds_sum", {}, "began", "working"),
     ("meshnode_wal_fsync_duration_seconds_bucket", {"le": "+Inf"}, "began", "working"),
     *(
-        (f"meshnode_channel_{way}_{what}_total", {"channel": channel}, "began", "working")
-        for way in ("sent", "received")
-        for what in ("messages", "bytes")
+        (f"meshnode_channel_{direction}_{unit}_total", {"channel": channel}, "began", "working")
+        for direction in ("sent", "received")
+        for unit in ("messages", "bytes")
         for channel in ("inference", "coordination", "telemetry")
     ),
     ("meshnode_channel_rtt_seconds", {"channel": "inference", "peer": "worst"}, "began", "working"),
@@ -251,14 +251,14 @@ def test_every_channel_has_every_metric_and_no_label_is_an_id(told: Scrapes) -> 
 
 def test_scrape_has_every_metric_used_by_alerts_and_dashboard(told: Scrapes) -> None:
     # A family without a sample yet (nothing was dropped, say) is announced by its TYPE line.
-    given = set(re.findall(r"^(?:# TYPE )?([a-z0-9_]+)", told.text, re.MULTILINE))
+    exported = set(re.findall(r"^(?:# TYPE )?([a-z0-9_]+)", told.text, re.MULTILINE))
     expressions = [
         target["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for target in panel.get("targets", [])
     ]
     assert len(expressions) > 15
-    asked = set(METRIC.findall(" ".join(expressions))) | set(METRIC.findall(ALERTS.read_text()))
-    assert "meshnode_lm_requests_total" in asked
-    assert asked <= given
+    referenced = set(METRIC.findall(" ".join(expressions))) | set(METRIC.findall(ALERTS.read_text()))
+    assert "meshnode_lm_requests_total" in referenced
+    assert referenced <= exported
 
 
 def test_scrape_passes_promtool(told: Scrapes, promtool: str) -> None:

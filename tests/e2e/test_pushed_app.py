@@ -64,7 +64,7 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
 
     served_by: set[str] = set()
 
-    def answers(count: int = 8, for_s: float = 0.0) -> set[str]:
+    def outputs(count: int = 8, for_s: float = 0.0) -> set[str]:
         data = cluster.folder / f"{count}.jsonl"
         data.write_text(f'{{"number": 1, "for_s": {for_s}, "answer": "x"}}\n' * count)
         out = cluster.folder / f"{count}.out.jsonl"
@@ -88,7 +88,7 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
         lambda: [one["nodes"] for one in cluster.json("programs", "--node", "a")] == [["b", "c"]] * 2,
         "both hosts to advertise",
     )
-    assert answers() == {"11"}
+    assert outputs() == {"11"}
     assert "c runs no app" in cluster.meshnode("app", "rollback", "--to", "c", "--node", "a").stderr
     wait_until(lambda: cluster.json("programs", "--node", "a")[0]["nodes"] == ["b"], "c to withdraw its programs")
     cluster.meshnode("app", "rollback", "--to", "c", "--node", "a")
@@ -110,7 +110,7 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
 
     def keep_evaluating() -> None:
         while not pushed.is_set():  # gossip can miss the load of a single evaluation
-            assert answers(200, 0.1) <= {"11", "22"}
+            assert outputs(200, 0.1) <= {"11", "22"}
 
     with ThreadPoolExecutor() as pool:
         in_flight = pool.submit(keep_evaluating)
@@ -120,7 +120,7 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
         finally:
             pushed.set()
         in_flight.result()
-    assert answers() == {"22"}
+    assert outputs() == {"22"}
 
     (folder / "helper.py").write_text("raise RuntimeError('half done')")
     refused = push(check=False)
@@ -129,7 +129,7 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
     refused = push("--to", "a", check=False)
     assert refused.returncode == 1
     assert "a: this host accepts no apps" in refused.stderr
-    assert answers() == {"22"}
+    assert outputs() == {"22"}
 
     assert b.terminate() == 0
     start("b", "--workers", "2")
@@ -137,9 +137,9 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
     served_by.clear()
 
     def both_serve() -> bool:
-        assert answers(64, 0.05) == {"22"}
+        assert outputs(64, 0.05) == {"22"}
         return served_by == {"b", "c"}  # c may do all the work while the workers of b start
 
     wait_until(both_serve, "both hosts to take part")
     cluster.meshnode("app", "rollback", "--to", "b", "--to", "c", "--node", "a")
-    assert answers() == {"11"}
+    assert outputs() == {"11"}

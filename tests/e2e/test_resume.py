@@ -58,17 +58,17 @@ def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, 
     other = cluster.start("node-2", coordinator.seed, app=APP, arguments=("--worker-threads", "4"))
     cluster.wait_for_states(coordinator, alive=2)
     arguments = ("eval", "word_of", str(data), "--metric", "exact")
-    asking = subprocess.Popen(
+    process = subprocess.Popen(
         [sys.executable, "-m", "meshnode", *arguments, "--keep", "--node", "node-1"],
         cwd=ROOT, env=cluster.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
     )  # fmt: skip
     wait_for_progress(cluster, model, "node-1")
     coordinator.kill()
     data.with_name("killed").touch()
-    _, said = asking.communicate(timeout=PATIENCE_S)
-    assert asking.returncode == 1
-    assert b"hung up" in said
-    assert b"did the node stop?" in said
+    _, stderr = process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 1
+    assert b"hung up" in stderr
+    assert b"did the node stop?" in stderr
     cluster.wait_for_state("node-1", "dead", at=other)
     model.settle()
 
@@ -85,10 +85,10 @@ def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, 
     assert sum(result["nodes"].values()) == COUNT
     assert set(result["nodes"]) == {"node-1", "node-2"}, "rows of the dead node count, too"
 
-    asked = model.asked
+    requests_before = model.asked
     again = cluster.json(*arguments, "--resume", run.run_id, "--node", "node-2")
     assert (again["score"], again["results"]) == (result["score"], result["results"])
-    assert model.asked == asked
+    assert model.asked == requests_before
     refused = cluster.meshnode(*arguments[:-1], "f1", "--resume", run.run_id, "--node", "node-2", check=False)
     assert refused.returncode == 1
     assert f"run {run.run_id} has metric 'exact', not 'f1'" in refused.stderr

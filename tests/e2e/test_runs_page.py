@@ -23,7 +23,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 pytestmark = pytest.mark.xdist_group("runs page")
 
 
-def keep(store, name, *, right, state):
+def store_run(store, name, *, right, state):
     """Store an evaluation of ROWS rows, in which the first `right` of every hundred are correct."""
     run = store.create_run("qa", settings={"metric": "exact"}, run_id=name)
     store.checkpoint(name, 0, msgspec.json.encode(state))
@@ -50,8 +50,8 @@ def address(tmp_path_factory, browser):  # noqa: F811
     url = f"sqlite:///{folder}/runs.db"
     shutil.copy(HERE / "stored" / "07a5279" / "runs.db", folder)  # with an optimisation of that release
     store = open_runs(url)
-    keep(store, "first", right=60, state={"instructions": "Answer."})
-    keep(store, "second", right=70, state={"instructions": "Answer with a number."})
+    store_run(store, "first", right=60, state={"instructions": "Answer."})
+    store_run(store, "second", right=70, state={"instructions": "Answer with a number."})
     for name, program, metric, example in (
         ("judged", "judge", "f1", {"question": "what is 1?", "answer": "1"}),
         ("judged-again", "judge", "f1", {"question": "what is 1?", "answer": "1"}),
@@ -128,8 +128,8 @@ def test_comparison_reports_a_significant_difference(address, page, complaints):
     compare = page.get_by_role("button", name="Compare two")
     colour = "one => getComputedStyle(one).backgroundColor"
     disabled = compare.evaluate(colour)
-    for name, how in (("old", "Tick two runs"), ("first", "Tick one more"), ("second", "")):
-        expect(page.locator("#compare-how")).to_contain_text(how)
+    for name, hint in (("old", "Tick two runs"), ("first", "Tick one more"), ("second", "")):
+        expect(page.locator("#compare-how")).to_contain_text(hint)
         page.get_by_label(f"Compare {name}", exact=True).check()
     expect(page.locator("#compare-how")).to_have_text("3 are ticked: untick 1.")
     expect(compare).to_be_disabled()
@@ -151,12 +151,12 @@ def test_comparison_reports_a_significant_difference(address, page, complaints):
 def test_incomparable_runs_get_no_verdict(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
-    for before, after, why in (
+    for before, after, reason in (
         ("first", "judged", "program (qa and judge) and metric (exact and f1), so their scores can't be compared"),
         ("judged", "other-data", "differ in data (no examples in common)"),
     ):
         page.goto(f"{address}/runs/{before}/beside/{after}")
-        expect(page.locator("#versus-why")).to_contain_text(why)
+        expect(page.locator("#versus-why")).to_contain_text(reason)
         expect(page.locator("#versus-said")).to_have_text("can't be compared")
         expect(page.locator("#versus-figures")).not_to_contain_text("difference")
         for hidden in ("#versus-chart", "#versus-changed", "#rows"):

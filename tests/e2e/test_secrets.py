@@ -12,9 +12,9 @@ from meshnode.core.text.redaction import HIDDEN
 from tests.e2e.conftest import PATIENCE_S, ROOT
 from tests.waiting import wait_until
 
-PLACES = ("key_file", "key_env", "base", "token", "model_key", "env", "env_file", "env_url", "otlp", "otlp_headers")
+SOURCES = ("key_file", "key_env", "base", "token", "model_key", "env", "env_file", "env_url", "otlp", "otlp_headers")
 # No pattern matches these: only the host that is configured with them can redact them.
-CANARIES = {place: f"Zq7canary{number}x-{place}" + "0" * 8 for number, place in enumerate(PLACES)}
+CANARIES = {source: f"Zq7canary{number}x-{source}" + "0" * 8 for number, source in enumerate(SOURCES)}
 CANARIES["env"] += "+/="
 
 
@@ -53,8 +53,8 @@ def provider():
 
 def start_owner(cluster, project, address, seed):
     """Start the only process that is configured with the canaries."""
-    for place in ("key_file", "token", "model_key", "env_file"):
-        (project / place).write_text(CANARIES[place] + "\n")
+    for source in ("key_file", "token", "model_key", "env_file"):
+        (project / source).write_text(CANARIES[source] + "\n")
     (project / "env_file").rename(project / "search.key")
     (project / "otlp").write_text(f"http://user:{CANARIES['otlp']}@{address}")
     (project / "models.toml").write_text(
@@ -134,10 +134,10 @@ def test_no_canary_leaves_the_host_that_owns_it(cluster, provider):
     owner.terminate()  # flushes its spans
     assert provider.spans
     seen["spans"] = b"".join(provider.spans).decode("latin-1")
-    assert all(f"{how} leaked {HIDDEN}" in owner.log.read_text() for how in ("printed", "logged"))
+    assert all(f"{verb} leaked {HIDDEN}" in owner.log.read_text() for verb in ("printed", "logged"))
     peer.kill()
     for file in folder.rglob("*"):
         if file.is_file() and project not in file.parents:
             seen[str(file)] = file.read_bytes().decode("latin-1")
-    found = {place: re.findall(r"Zq7canary[\w-]*", text) or mesh_key in text for place, text in seen.items()}
-    assert {place: canaries for place, canaries in found.items() if canaries} == {}
+    found = {location: re.findall(r"Zq7canary[\w-]*", text) or mesh_key in text for location, text in seen.items()}
+    assert {location: canaries for location, canaries in found.items() if canaries} == {}

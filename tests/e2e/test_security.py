@@ -77,7 +77,7 @@ def key_ids(node: RunningNode) -> list[str]:
     return found
 
 
-def answers(cluster: Cluster) -> bool:
+def responds(cluster: Cluster) -> bool:
     return cluster.meshnode("call", "echo", "2", "--to", "b", "--node", "a", check=False).stdout.strip() == "2"
 
 
@@ -111,13 +111,13 @@ def test_key_is_created_used_rotated_and_never_shown(cluster: Cluster) -> None:
     new = load_keys(first).keys[1].key_id
     for command in ((), ("use", new), ("remove", load_keys(first).keys[0].key_id)):
         if command:
-            told = run_cli_json(cluster, "keys", *command, "--mesh-key", str(first))
-            assert told["reloaded"] == ["a"]
+            output = run_cli_json(cluster, "keys", *command, "--mesh-key", str(first))
+            assert output["reloaded"] == ["a"]
         second.write_bytes(first.read_bytes())
         b.process.send_signal(signal.SIGHUP)
         wait_until(lambda: key_ids(b) == key_ids(a), "b to have read its file again")
         # b's re-signed record may still be in flight, and records signed only by a removed key are rejected.
-        wait_until(partial(answers, cluster), "b to answer a")
+        wait_until(partial(responds, cluster), "b to answer a")
     assert key_ids(a) == [new]
     for node in (a, b):
         cluster.wait_for_states(node, alive=2)

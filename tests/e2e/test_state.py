@@ -92,11 +92,11 @@ class Clients:
         rng, node = random.Random(number), self.nodes[number % len(self.nodes)]
         while not self.is_over:
             self.last += 1
-            value, dice = self.last, rng.random()
+            value, roll = self.last, rng.random()
             action: tuple[object, ...] = ("read",)
-            if dice < 0.4:
+            if roll < 0.4:
                 action = ("write", value)
-            elif dice < 0.6:
+            elif roll < 0.6:
                 action = ("cas", node.variables.peek("x"), value)
             operation = Operation(time.monotonic(), action, client=str(number))
             self.history.append(operation)
@@ -128,9 +128,9 @@ async def test_histories_are_linearizable_under_kill_and_pause(cluster: Cluster,
         clients = Clients([first, second])
         running = [asyncio.ensure_future(clients.run(number)) for number in range(5)]
 
-        async def some_more(wanted: int = 40) -> None:
+        async def some_more(more: int = 40) -> None:
             before = clients.acknowledged()
-            await asyncio.to_thread(wait_until, lambda: clients.acknowledged() >= before + wanted, "more operations")
+            await asyncio.to_thread(wait_until, lambda: clients.acknowledged() >= before + more, "more operations")
 
         await some_more()
         killed = await asyncio.to_thread(mesh.leader)
@@ -319,8 +319,8 @@ def test_operators_inspect_and_manage_voters(cluster: Cluster) -> None:
     ids = {node.ready["name"]: node.ready["node_id"] for node in nodes}
 
     def leader() -> str | None:
-        told = cluster.status(nodes[0])["leader"]
-        return next((name for name in ids if ids[name] == told), None)
+        leader_id = cluster.status(nodes[0])["leader"]
+        return next((name for name in ids if ids[name] == leader_id), None)
 
     led = wait_until(leader, "a leader")
     target = next(name for name in ids if name != led)

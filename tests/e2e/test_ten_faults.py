@@ -31,8 +31,8 @@ pytestmark = [
 APP = "tests.e2e.lm_app:app"
 COUNT = 96
 LATENCY = ("--latency", "0.06")
-BEGUN = 16  # examples done when the fault strikes
-TROUBLED = 40  # the example whose first run misbehaves
+FAULT_AFTER = 16  # examples done when the fault strikes
+FAULTY_EXAMPLE = 40  # the example whose first run misbehaves
 
 
 @pytest.fixture
@@ -78,12 +78,12 @@ class FaultScenario:
         """Evaluate, calling `strike` once midway. Return the result and the number of examples done at that point."""
         rows = examples(COUNT)
         if trouble:
-            rows[TROUBLED] |= {"fault": trouble, "mark": str(self.folder / f"{trouble}.mark")}
-        struck_at: list[int] = []
+            rows[FAULTY_EXAMPLE] |= {"fault": trouble, "mark": str(self.folder / f"{trouble}.mark")}
+        fault_at: list[int] = []
 
         def watch(progress: Progress) -> None:
-            if progress.done >= BEGUN and not struck_at:
-                struck_at.append(progress.done)
+            if progress.done >= FAULT_AFTER and not fault_at:
+                fault_at.append(progress.done)
                 strike()
 
         async with asyncio.timeout(150):
@@ -91,7 +91,7 @@ class FaultScenario:
         for thread in self._later:
             await asyncio.to_thread(thread.join)
         self._later.clear()
-        return result, struck_at[0]
+        return result, fault_at[0]
 
     def after(self, seconds: float, act: Callable[[], None]) -> None:
         """Run `act` in the background after a delay."""
@@ -138,8 +138,8 @@ async def test_ten_faults_change_no_score_and_lose_no_example(
                 baseline, _ = await script.evaluate(node)
         assert (baseline.examples, baseline.failed, baseline.score) == (COUNT, 0, 75.0)
 
-        def same(name: str, result: EvaluationResult, struck_at: int = 0) -> None:
-            assert struck_at < COUNT, f"{name}: the evaluation finished before the fault"
+        def same(name: str, result: EvaluationResult, fault_at: int = 0) -> None:
+            assert fault_at < COUNT, f"{name}: the evaluation finished before the fault"
             assert [row.index for row in result.results] == list(range(COUNT)), name
             assert [(row.score, row.prediction) for row in result.results] == [
                 (row.score, row.prediction) for row in baseline.results
@@ -148,10 +148,10 @@ async def test_ten_faults_change_no_score_and_lose_no_example(
             assert sum(result.nodes.values()) == COUNT, name
 
         # A worker: killed, hung, out of memory, printing garbage.
-        for trouble in ("kill", "hang", "memory", "garbage"):
-            result, _ = await script.evaluate(node, trouble=trouble)
-            same(trouble, result)
-            assert (tmp_path / f"{trouble}.mark").exists(), "the fault was not injected"
+        for fault in ("kill", "hang", "memory", "garbage"):
+            result, _ = await script.evaluate(node, trouble=fault)
+            same(fault, result)
+            assert (tmp_path / f"{fault}.mark").exists(), "the fault was not injected"
 
         # Model server faults: rate limits and errors, a pause, a restart.
         await asyncio.to_thread(model.kill)

@@ -74,11 +74,11 @@ async def test_a_variable_set_on_the_mesh_reaches_the_workers_of_all(pair: Clust
     config = meshnode.Config(port=0, role="client", http=False, seeds=[pair.nodes[1].seed])
     async with meshnode.Node(config) as node:
 
-        async def answers() -> set[tuple[str, str]]:
+        async def outputs() -> set[tuple[str, str]]:
             result = await node.evaluate("shouting", [{"text": "a", "answer": "A"}] * 16, metric="exact")
             return {(row.node, row.prediction["answer"]) for row in result.results}
 
         seen: set[tuple[str, str]] = set()
         async with asyncio.timeout(PATIENCE_S):
             while seen != {("node-1", "A"), ("node-2", "A")}:
-                seen = await answers()
+                seen = await outputs()

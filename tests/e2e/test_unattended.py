@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 COUNT = 48
-BEGUN = 8  # examples done when the fault strikes
+FAULT_AFTER = 8  # examples done when the fault strikes
 LATENCY = ("--latency", "0.05")
 CONFIG = """\
 app = "tests.e2e.unattended_app:app"
@@ -59,8 +59,8 @@ mode = "act"
 class Hosts:
     """Three hosts with a node each; the first two have a model server beside it."""
 
-    def __init__(self, cluster: Cluster, folder: Path, chance: random.Random) -> None:
-        self.cluster, self.rng = cluster, chance
+    def __init__(self, cluster: Cluster, folder: Path, rng: random.Random) -> None:
+        self.cluster, self.rng = cluster, rng
         self.servers = {name: ModelServer(folder / name) for name in ("one", "two")}
         self.commands: dict[str, tuple[str, ...]] = {}
         self.nodes: dict[str, RunningNode] = {}
@@ -99,9 +99,9 @@ class Hosts:
 
     async def wait_healthy(self) -> None:
         """Wait until every node reports itself and its peers healthy."""
-        trouble: Any = None
+        problem: Any = None
 
-        def troubles() -> Any:
+        def find_problems() -> Any:
             for name, node in list(self.nodes.items()):
                 try:
                     health, members, models, status = (
@@ -130,10 +130,10 @@ class Hosts:
             async with asyncio.timeout(PATIENCE_S):
                 for timer in self.later:
                     await asyncio.to_thread(timer.join)
-                while (trouble := await asyncio.to_thread(troubles)) is not None:  # noqa: ASYNC110 - it is asked over HTTP
+                while (problem := await asyncio.to_thread(find_problems)) is not None:  # noqa: ASYNC110 - HTTP poll
                     await asyncio.sleep(0.2)
         except TimeoutError as error:
-            raise AssertionError(f"the mesh did not recover: {trouble}") from error
+            raise AssertionError(f"the mesh did not recover: {problem}") from error
 
     # Faults.
 
@@ -197,7 +197,7 @@ class Hosts:
 async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tuple[Hosts, meshnode.Node]]:
     """Yield a supervised mesh and a client connected to it."""
     found = await asyncio.to_thread(Hosts, cluster, folder, random.Random(seed))
-    keeping = asyncio.ensure_future(found.supervise())
+    supervising = asyncio.ensure_future(found.supervise())
     seeds = [node.seed for node in found.nodes.values()]
     config = meshnode.Config(port=0, role="client", http=False, seeds=seeds, gossip_profile="local")
     try:
@@ -205,9 +205,9 @@ async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tupl
             await found.wait_healthy()
             yield found, client
     finally:
-        keeping.cancel()
+        supervising.cancel()
         with suppress(asyncio.CancelledError):
-            await keeping
+            await supervising
         for timer in found.later:
             timer.cancel()
         for server in found.servers.values():
@@ -219,17 +219,17 @@ async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tupl
 async def run_faults(mesh: Hosts, client: meshnode.Node, faults: list[str]) -> None:
     """Inject each fault during an evaluation; check that the evaluation completes and the mesh recovers."""
     for fault in faults:
-        struck: list[asyncio.Future[None]] = []
+        injected: list[asyncio.Future[None]] = []
 
-        def watch(progress: Progress, fault: str = fault, struck: list[asyncio.Future[None]] = struck) -> None:
-            if progress.done >= BEGUN and not struck:
-                struck.append(asyncio.ensure_future(asyncio.to_thread(getattr(mesh, fault))))
+        def watch(progress: Progress, fault: str = fault, injected: list[asyncio.Future[None]] = injected) -> None:
+            if progress.done >= FAULT_AFTER and not injected:
+                injected.append(asyncio.ensure_future(asyncio.to_thread(getattr(mesh, fault))))
 
         async with asyncio.timeout(PATIENCE_S):
             result = await client.evaluate(
                 "word_of", examples(COUNT), metric="exact", distributed=True, on_progress=watch, keep=False
             )
-            await struck[0]
+            await injected[0]
         assert (result.examples, result.failed, result.score) == (COUNT, 0, 75.0), fault
         await mesh.wait_healthy()
 

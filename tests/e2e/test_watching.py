@@ -30,12 +30,12 @@ def test_tap_and_top_show_the_whole_mesh_from_one_node(cluster: Cluster) -> None
     arguments = ("--node", "node-1", "--json", "--filter", "ECHO node-2", "--count", "1")
     with tapping(cluster, *arguments) as tap:
 
-        def told() -> bool:
+        def span_exported() -> bool:
             # node-2 handles the call, so node-1's tap receives a remote span.
             cluster.json("call", "echo", "1", "--to", "node-2", "--node", "node-1")
             return tap.poll() is not None
 
-        wait_until(told, "a span of node-2")
+        wait_until(span_exported, "a span of node-2")
         assert tap.stdout is not None
         line = json.loads(tap.stdout.read())
     assert (line["kind"], line["name"], line["node"], line["error"]) == ("span", "echo", "node-2", "")
@@ -44,13 +44,13 @@ def test_tap_and_top_show_the_whole_mesh_from_one_node(cluster: Cluster) -> None
 
     with tapping(cluster, "--node", "node-1", "--filter", "nothing has this") as tap:
         assert tap.stdout is not None
-        line_came = threading.Event()
+        line_received = threading.Event()
         lines: list[str] = []
 
         def read() -> None:
             assert tap.stdout is not None
             lines.append(tap.stdout.readline())
-            line_came.set()
+            line_received.set()
 
         threading.Thread(target=read, daemon=True).start()
         names = (f"depth{number}" for number in itertools.count())
@@ -58,7 +58,7 @@ def test_tap_and_top_show_the_whole_mesh_from_one_node(cluster: Cluster) -> None
         def seen() -> bool:
             # A tap only sees events after it subscribes, so it may miss the first.
             cluster.meshnode("vars", "register", next(names), "int", "1", "--node", "node-2")
-            return line_came.wait(0.2)
+            return line_received.wait(0.2)
 
         wait_until(seen, "an event of node-2")
         assert re.search(r"depth\d+ registered: 1 by node-2", lines[0])

@@ -13,7 +13,7 @@ app = meshnode.App()
 @app.program("word_of")
 def word_of() -> Any:
     def run(inputs: dict[str, Any], session: Any) -> dict[str, Any]:
-        said = session.models.chat("best", prompt(DEMOS, inputs["text"]), temperature=0.0, reuse=False)
-        return {"answer": said.text.strip()}
+        response = session.models.chat("best", prompt(DEMOS, inputs["text"]), temperature=0.0, reuse=False)
+        return {"answer": response.text.strip()}
 
     return run

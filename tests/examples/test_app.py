@@ -31,15 +31,15 @@ def test_more_demonstrations_raise_the_score_far_above_chance(real: tuple[list[E
 
     def share(per_module: int) -> float:
         shown = choose(train, per_module)
-        said = (answer([Message("user", prompt(shown, example["docstring"]))]) for example in sample)
-        return sum(one == example["answer"] for one, example in zip(said, sample, strict=True)) / len(sample)
+        predictions = (answer([Message("user", prompt(shown, example["docstring"]))]) for example in sample)
+        return sum(one == example["answer"] for one, example in zip(predictions, sample, strict=True)) / len(sample)
 
     none, few, more = share(0), share(1), share(6)
-    chance = 1 / len({example["answer"] for example in dev})
+    chance_accuracy = 1 / len({example["answer"] for example in dev})
     assert none == 0.0
-    assert few > 3 * chance
+    assert few > 3 * chance_accuracy
     assert more > few + 0.15
-    assert more > 10 * chance
+    assert more > 10 * chance_accuracy
 
 
 async def test_program_is_thread_safe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,8 +148,8 @@ def test_retry_after_is_a_time_or_a_date(
     waited: list[float] = []
     monkeypatch.setattr("time.sleep", waited.append)
     monkeypatch.setattr("time.time", lambda: 1_000_000.0)
-    answer = httpx.Response(200, json={"choices": [{"message": {"content": "x"}}]})
-    assert model_of(httpx.Response(429, headers=headers), answer).ask("?") == "x"
+    response = httpx.Response(200, json={"choices": [{"message": {"content": "x"}}]})
+    assert model_of(httpx.Response(429, headers=headers), response).ask("?") == "x"
     assert waited == [0.0, wait_s]
 
 

@@ -87,7 +87,7 @@ def test_shared_docstrings_are_dropped_and_repeats_deduplicated(tmp_path: Path) 
 
 
 def test_split_is_independent_of_module_order() -> None:
-    texts = {f"m{number}": [f"{number} {place}" for place in range(40)] for number in range(40)}
+    texts = {f"m{number}": [f"{number} {position}" for position in range(40)] for number in range(40)}
     train, dev = split(texts)
     assert (train, dev) == split(dict(reversed(texts.items())))
     assert len({example["answer"] for example in dev}) == docstrings.MODULES

@@ -97,7 +97,7 @@ async def writing(write: Callable[[int], Awaitable[Any]]) -> AsyncIterator[list[
     """Call `write(1)`, `write(2)`, … in the background. Yields the list of acknowledged numbers."""
     acknowledged: list[int] = []
 
-    async def go_on() -> None:
+    async def proceed() -> None:
         number = 0
         while True:
             number += 1
@@ -107,7 +107,7 @@ async def writing(write: Callable[[int], Awaitable[Any]]) -> AsyncIterator[list[
                 continue
             acknowledged.append(number)
 
-    task = asyncio.get_running_loop().create_task(go_on())
+    task = asyncio.get_running_loop().create_task(proceed())
     try:
         yield acknowledged
     finally:

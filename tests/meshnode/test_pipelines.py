@@ -89,10 +89,10 @@ async def test_a_cycle_is_rejected_and_listed(edges: dict[str, list[str]], cycle
     with pytest.raises(InvalidInput, match="pipeline 'p' has a cycle: ") as refused:
         pipeline.check()
     named = str(refused.value).split(": ")[1].split(";")[0].split(" -> ")
-    wanted = cycle.split(" -> ")
+    expected = cycle.split(" -> ")
     assert named[0] == named[-1]
-    assert set(named) == set(wanted)
-    assert len(named) == len(wanted)
+    assert set(named) == set(expected)
+    assert len(named) == len(expected)
     with pytest.raises(InvalidInput, match="has a cycle"):
         await pipeline.run(mesh(), {})
 

@@ -21,11 +21,11 @@ async def operate(node: meshnode.Node, number: int, over: asyncio.Event) -> None
     rng, count = random.Random(number), 0
     while not over.is_set():
         count += 1
-        value, dice = number * 1_000_000 + count, rng.random()
+        value, roll = number * 1_000_000 + count, rng.random()
         action: tuple[object, ...] = ("read",)
-        if dice < 0.4:
+        if roll < 0.4:
             action = ("write", value)
-        elif dice < 0.6:
+        elif roll < 0.6:
             action = ("cas", node.variables.peek("x"), value)
         called, returned, result = time.monotonic(), None, None
         try:

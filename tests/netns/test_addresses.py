@@ -51,7 +51,7 @@ def addresses(lab: Lab, host: str) -> dict[str, str]:
 
 
 def test_host_detects_its_advertised_address(hosts: Lab) -> None:
-    hosts.start("a", advertise=None)  # no seed and no default route tell it which
+    hosts.start("a", advertise=None)  # no seed or default route to infer an address from
     hosts.wait_started("a")
     hosts.start("b", "a", advertise=None)
     hosts.start("c", "a", advertise=None, bind=ADDRESS["c"])
@@ -151,8 +151,8 @@ def hidden(hosts: Lab) -> Iterator[Lab]:
     nat = ("iptables", "-t", "nat", "-A")
     for protocol in ("udp", "tcp"):
         for offset in range(6):
-            place = f"{BEHIND}:{PORT + offset}"
-            what = (
+            address = f"{BEHIND}:{PORT + offset}"
+            rule = (
                 "-i",
                 "wan",
                 "-p",
@@ -162,9 +162,9 @@ def hidden(hosts: Lab) -> Iterator[Lab]:
                 "-j",
                 "DNAT",
                 "--to-destination",
-                place,
+                address,
             )
-            inside(hosts, "router", *nat, "PREROUTING", *what)
+            inside(hosts, "router", *nat, "PREROUTING", *rule)
     inside(hosts, "router", *nat, "POSTROUTING", "-o", "wan", "-j", "MASQUERADE")
     yield hosts
     hosts.stop()

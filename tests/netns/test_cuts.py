@@ -16,11 +16,11 @@ pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns")]
 HOLD_S = 3.0  # longer than failure detection on the local profile
 
 
-def holds(condition: Callable[[], bool], what: str, seconds: float = HOLD_S) -> None:
+def holds(condition: Callable[[], bool], description: str, seconds: float = HOLD_S) -> None:
     """Fail as soon as a condition that must stay true is false."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        assert condition(), what
+        assert condition(), description
         time.sleep(0.05)
 
 

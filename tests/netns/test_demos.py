@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns")]
 
-PATIENCE_S = 120  # reached on failure only
+TIMEOUT_S = 120  # reached on failure only
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ class SelectCommand:
 
     def result(self) -> Any:
         try:
-            code = self._process.wait(PATIENCE_S)
+            code = self._process.wait(TIMEOUT_S)
         finally:
             self._process.kill()
             self._process.wait()
@@ -61,7 +61,7 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
     held = 0
     hold = four.folder / "hold"
 
-    def begun() -> SelectCommand | None:
+    def round_started() -> SelectCommand | None:
         nonlocal held
         held += 1
         hold.touch()  # delays scoring, so that the cut comes before the decision
@@ -73,7 +73,7 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
         choosing.result()  # not all programs were known there yet
         return None
 
-    within_a = wait_until(begun, "a round of four", PATIENCE_S)
+    within_a = wait_until(round_started, "a round of four", TIMEOUT_S)
     for host in ("a", "b"):
         four.cut_both_ways(host, "c", "d")
     hold.unlink()
@@ -85,7 +85,7 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
         assert len(side["demos"]) == 2
     assert "selecting locally: " in within_a.stderr()
     four.heal()
-    wait_until(four.converged, "both sides to meet again", PATIENCE_S)
+    wait_until(four.converged, "both sides to meet again", TIMEOUT_S)
 
     def decided() -> SelectCommand | None:
         nonlocal held
@@ -93,7 +93,7 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
         choosing = SelectCommand(four, "c", 30, held)
         return choosing if choosing.result()["decided"] == "mesh" else None
 
-    again = wait_until(decided, "a round of the whole mesh", PATIENCE_S)
+    again = wait_until(decided, "a round of the whole mesh", TIMEOUT_S)
     assert len(json.loads(again.proof.read_text())["validators"]) == 4
     checked = four.meshnode("d", "demos", "verify", str(again.proof))
     assert checked.returncode == 0, checked.stderr

@@ -40,10 +40,10 @@ class Clients:
 
     def operations(self, host: str) -> list[Operation]:
         lines = self.files[host].read_text().splitlines(keepends=True)
-        told = [json.loads(line) for line in lines if line.endswith("\n")]
+        records = [json.loads(line) for line in lines if line.endswith("\n")]
         return [
             Operation(called, tuple(action), inf if returned is None else returned, result, host)
-            for called, returned, action, result in told
+            for called, returned, action, result in records
         ]
 
     def some_more(self, *hosts: str, wanted: int = 8) -> None:
@@ -83,8 +83,8 @@ def operating(lab: Lab) -> Iterator[Clients]:
 def leader(lab: Lab, *among: str) -> str | None:
     """Return the leader that the given hosts agree on, if any."""
     ids = {member["node_id"]: name for name, member in lab.members(among[0]).items()}
-    told: set[Any] = {ids.get(lab.ask(host, "/status")["leader"]) for host in among}
-    return told.pop() if len(told) == 1 else None
+    leaders: set[Any] = {ids.get(lab.ask(host, "/status")["leader"]) for host in among}
+    return leaders.pop() if len(leaders) == 1 else None
 
 
 def test_histories_are_linearizable_while_links_break_and_heal(lab: Lab) -> None:

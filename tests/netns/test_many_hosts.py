@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.netns, pytest.mark.xdist_group("netn
 
 COUNT = int(os.environ.get("HOSTS", min(300, 150 * (os.cpu_count() or 1))))
 WAVE = 10  # nodes that start at once
-PATIENCE_S = 900.0
+TIMEOUT_S = 900.0
 EXAMPLES = 40  # for each node
 NODE_MB = 35  # private memory, including the worker
 TICKS_S = os.sysconf("SC_CLK_TCK")
@@ -44,11 +44,11 @@ class Crowd:
     def start(self, until: int) -> None:
         """Start nodes in waves up to a total of `until`, each with a random seed node."""
         while len(self.processes) < until:
-            begun = range(len(self.processes), min(len(self.processes) + WAVE if self.processes else 1, until))
+            wave = range(len(self.processes), min(len(self.processes) + WAVE if self.processes else 1, until))
             seeds = sorted(self.processes)
-            for number in begun:
+            for number in wave:
                 self._start(number, self.chance.choice(seeds) if seeds else None)
-            wait_until(lambda begun=begun: all(map(self._serves, begun)), f"nodes to {begun[-1]}", PATIENCE_S)
+            wait_until(lambda wave=wave: all(map(self._serves, wave)), f"nodes to {wave[-1]}", TIMEOUT_S)
 
     def _start(self, number: int, seed: str | None) -> None:
         host, name = NAMES[number % len(NAMES)], _name(number)
@@ -58,7 +58,7 @@ class Crowd:
         if seed is not None:
             number_of_seed = int(seed[1:])
             arguments += ["--seed", f"{ADDRESS[NAMES[number_of_seed % len(NAMES)]]}:{_port(number_of_seed)}"]
-            arguments += ["--join-timeout", str(PATIENCE_S)]
+            arguments += ["--join-timeout", str(TIMEOUT_S)]
         environment = {**self.lab.variables(host), "MESHNODE_HTTP": str(number < len(NAMES)).lower()}
         with (self.lab.folder / f"{name}.log").open("ab") as log:
             self.processes[name] = self.lab.processes[name] = COMMANDS.start(
@@ -94,9 +94,9 @@ class Crowd:
     def cost(self, seconds: float) -> dict[str, float]:
         """Measure the median CPU, memory and descriptor usage of idle nodes."""
         before = {name: _cpu_s(process.pid) for name, process in self.processes.items()}
-        began = time.monotonic()
+        started = time.monotonic()
         time.sleep(seconds)  # the measurement interval
-        took_s = time.monotonic() - began
+        took_s = time.monotonic() - started
         used = [(_cpu_s(process.pid) - before[name]) / took_s for name, process in self.processes.items()]
         memory = [_private_mb(process.pid) for process in self.processes.values()]
         links = [len(list(Path(f"/proc/{process.pid}/fd").iterdir())) for process in self.processes.values()]
@@ -136,8 +136,8 @@ def _median(values: list[float] | list[int]) -> float:
 
 
 def _free_mb() -> int:
-    told = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
-    return int(told["MemAvailable"].split()[0]) // 1024
+    meminfo = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
+    return int(meminfo["MemAvailable"].split()[0]) // 1024
 
 
 @pytest.fixture(scope="module")
@@ -153,10 +153,10 @@ def test_many_nodes_join_at_a_cost_that_stays_flat(crowd: Crowd) -> None:
     costs = []
     for count in (max(COUNT // 6, 6), COUNT):
         crowd.start(count)
-        wait_until(lambda: crowd.all_see(set(crowd.processes)), f"{count} nodes to know each other", PATIENCE_S)
+        wait_until(lambda: crowd.all_see(set(crowd.processes)), f"{count} nodes to know each other", TIMEOUT_S)
         crowd.lab.check_running("n0")
         costs.append(crowd.cost(30))
-        print(json.dumps({name: round(figure, 2) for name, figure in costs[-1].items()}))
+        print(json.dumps({name: round(value, 2) for name, value in costs[-1].items()}))
     few, many = costs
     assert many["cpu_percent"] < 2 * few["cpu_percent"] + 0.5
     assert many["private_mb"] < 1.5 * few["private_mb"] + 10
@@ -171,8 +171,8 @@ def test_an_evaluation_gives_all_nodes_their_share(crowd: Crowd) -> None:
     for _ in range(2):  # the first run warms up links and programs
         done = crowd.lab.meshnode("a", "eval", *arguments)
         assert done.returncode == 0, done.stderr
-    told: dict[str, Any] = json.loads(done.stdout)
-    assert told["score"] == 100.0
+    report: dict[str, Any] = json.loads(done.stdout)
+    assert report["score"] == 100.0
     workers = Counter(json.loads(line)["prediction"]["pid"] for line in rows.read_text().splitlines())
     assert len(workers) == len(crowd.processes)
     # Exclude the coordinator's own worker: with no network hop, it is by far the fastest on a crowded machine.
@@ -181,7 +181,7 @@ def test_an_evaluation_gives_all_nodes_their_share(crowd: Crowd) -> None:
     shares, fair = workers.values(), workers.total() / len(workers)
     unfair = sum(abs(share - fair) for share in shares) / workers.total()
     print(
-        f"{count} examples in {told['seconds']:.1f} s; a node had {min(shares)} to {max(shares)}, which differ by "
+        f"{count} examples in {report['seconds']:.1f} s; a node had {min(shares)} to {max(shares)}, which differ by "
         f"{100 * unfair:.1f} %; the one that coordinates had {nearest}"
     )
     assert unfair <= 0.1
@@ -192,14 +192,14 @@ def test_deaths_and_a_cut_are_noticed_and_healed(crowd: Crowd) -> None:
     victims = {name for name in crowd.processes if int(name[1:]) % 10 == 7}
     for name in victims:
         crowd.processes.pop(name).kill()
-    began = time.monotonic()
-    wait_until(lambda: crowd.all_see(set(crowd.processes)), f"{len(victims)} deaths to be known", PATIENCE_S)
-    print(f"{len(victims)} deaths known after {time.monotonic() - began:.1f} s")
+    started = time.monotonic()
+    wait_until(lambda: crowd.all_see(set(crowd.processes)), f"{len(victims)} deaths to be known", TIMEOUT_S)
+    print(f"{len(victims)} deaths known after {time.monotonic() - started:.1f} s")
     at_a = {name for name in crowd.processes if int(name[1:]) % len(NAMES) == 0}
     crowd.lab.cut_both_ways("a", "b", "c")
-    wait_until(lambda: crowd.alive("a") == at_a, "the host that is cut off to give the others up", PATIENCE_S)
-    wait_until(lambda: crowd.all_see(set(crowd.processes) - at_a, ("b", "c")), "the others to give it up", PATIENCE_S)
+    wait_until(lambda: crowd.alive("a") == at_a, "the host that is cut off to give the others up", TIMEOUT_S)
+    wait_until(lambda: crowd.all_see(set(crowd.processes) - at_a, ("b", "c")), "the others to give it up", TIMEOUT_S)
     crowd.lab.heal()
-    began = time.monotonic()
-    wait_until(lambda: crowd.all_see(set(crowd.processes)), "all to find each other", PATIENCE_S)
-    print(f"healed after {time.monotonic() - began:.1f} s")
+    started = time.monotonic()
+    wait_until(lambda: crowd.all_see(set(crowd.processes)), "all to find each other", TIMEOUT_S)
+    print(f"healed after {time.monotonic() - started:.1f} s")

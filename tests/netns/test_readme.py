@@ -28,17 +28,17 @@ def hosts(tmp_path: Path) -> Iterator[Lab]:
     """Three hosts that resolve each other's names, each with a directory of its own; no key, no settings."""
     with in_lab(tmp_path, "local") as lab:
         del lab.environment["MESHNODE_KEY_FILE"]
-        places = [Path("/etc/netns", lab.namespace(name)) for name in NAMES]  # `ip netns exec` lays it over /etc
+        folders = [Path("/etc/netns", lab.namespace(name)) for name in NAMES]  # `ip netns exec` lays it over /etc
         names = "127.0.0.1 localhost\n" + "".join(f"{ADDRESS[name]} host-{name}\n" for name in NAMES)
         try:
-            for name, place in zip(NAMES, places, strict=True):
-                place.mkdir(parents=True)
-                (place / "hosts").write_text(names)
+            for name, folder in zip(NAMES, folders, strict=True):
+                folder.mkdir(parents=True)
+                (folder / "hosts").write_text(names)
                 (tmp_path / name).mkdir()
             yield lab
         finally:
-            for place in places:
-                shutil.rmtree(place, ignore_errors=True)
+            for folder in folders:
+                shutil.rmtree(folder, ignore_errors=True)
 
 
 def test_three_hosts_are_a_mesh_by_the_five_lines_of_the_readme(hosts: Lab) -> None:
@@ -83,8 +83,8 @@ def run(lab: Lab, host: str, line: str) -> str:
 
 def sees(lab: Lab, host: str, count: int) -> bool:
     try:
-        told = lab.ask(host, "/members")
+        members = lab.ask(host, "/members")
     except ConnectionError:
         return False  # nobody listens yet
     # A joining node returns an error instead of a list.
-    return isinstance(told, list) and [one["state"] for one in told] == ["alive"] * count
+    return isinstance(members, list) and [one["state"] for one in members] == ["alive"] * count

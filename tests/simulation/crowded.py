@@ -20,9 +20,9 @@ BUFFER = 100  # receive buffer size in datagrams
 WAKE_S = 0.0001
 RECEIVE_S = 0.0012
 SEND_S = 0.0003
-NEWS_S = 0.002  # a claim is checked, peers are introduced
+CLAIM_S = 0.002  # a claim is checked, peers are introduced
 LINK_S = 0.008  # opening a coordination link
-BESIDE_S = 0.002  # idle CPU time per second of a node and its worker
+IDLE_CPU_S = 0.002  # idle CPU time per second of a node and its worker
 
 
 @dataclass
@@ -58,7 +58,7 @@ class Machine(Cluster):
 
     def _beside(self, node: Node) -> None:
         if node.running:
-            self._do(node, lambda: None, BESIDE_S)
+            self._do(node, lambda: None, IDLE_CPU_S)
             self.clock.call_later(1.0, lambda: self._beside(node))
 
     def _do(self, node: Node, what: Callable[[], None], cost_s: float) -> None:
@@ -79,11 +79,11 @@ class Machine(Cluster):
     def _turn(self, process: Process) -> float:
         node, took_s = process.node, WAKE_S
         while process.work and took_s < SLICE_S:
-            what, cost_s = process.work.popleft()
+            action, cost_s = process.work.popleft()
             sent, process.news = node.sent_messages, 0
             if node.running:
-                what()
-            took_s += cost_s + SEND_S * (node.sent_messages - sent) + NEWS_S * process.news
+                action()
+            took_s += cost_s + SEND_S * (node.sent_messages - sent) + CLAIM_S * process.news
         return took_s
 
     def _end(self, process: Process) -> None:

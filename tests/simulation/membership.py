@@ -260,10 +260,10 @@ class Cluster:
             ack = target.swim.reached(message)
             self._answer(node, lambda: self.perform(node, node.swim.step(ack, target.address)))
             return
-        answer, effects = target.swim.answer_exchange(message)
-        target.exchanged_bytes += len(msgspec.msgpack.encode(answer))
+        response, effects = target.swim.answer_exchange(message)
+        target.exchanged_bytes += len(msgspec.msgpack.encode(response))
         self.perform(target, effects)
-        self._answer(node, lambda: self.perform(node, node.swim.finish_exchange(target.node_id, answer)))
+        self._answer(node, lambda: self.perform(node, node.swim.finish_exchange(target.node_id, response)))
 
     def _answer(self, node: Node, take: Callable[[], None]) -> None:
         def arrive() -> None:

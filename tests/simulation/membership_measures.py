@@ -49,20 +49,20 @@ def spread_of(times: list[float], count: int) -> Spread:
 
 def spread_one_update(cluster: Cluster, source: Node, within_s: float = 60.0, *, deaf: Iterable[Node] = ()) -> Spread:
     """Change one node's tags and measure propagation, excluding `deaf` nodes."""
-    began = cluster.clock.now
-    asked = {node.address for node in cluster.nodes.values()} - {node.address for node in deaf}
+    started = cluster.clock.now
+    expected = {node.address for node in cluster.nodes.values()} - {node.address for node in deaf}
     target = source.swim.me.incarnation + 1
     learned: dict[str, float] = {source.address: 0.0}
 
     def watch(node: Node, change: MemberChange) -> None:
-        if change.member.node_id == source.node_id and change.member.incarnation >= target and node.address in asked:
-            learned.setdefault(node.address, cluster.clock.now - began)
+        if change.member.node_id == source.node_id and change.member.incarnation >= target and node.address in expected:
+            learned.setdefault(node.address, cluster.clock.now - started)
 
     cluster.watchers.append(watch)
     cluster.perform(source, source.swim.describe(tags={"zone": "b"}))
-    cluster.run(within_s, lambda: len(learned) == len(asked))
+    cluster.run(within_s, lambda: len(learned) == len(expected))
     cluster.watchers.remove(watch)
-    return spread_of(list(learned.values()), len(asked))
+    return spread_of(list(learned.values()), len(expected))
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class Death:
 
 def time_one_death(cluster: Cluster, victim: Node, within_s: float = 60.0, *, deaf: Iterable[Node] = ()) -> Death:
     """Kill one node and measure detection times, excluding `deaf` nodes."""
-    began = cluster.clock.now
+    started = cluster.clock.now
     deaf = list(deaf)
     node_id = victim.node_id
     learned: dict[str, float] = {}
@@ -138,18 +138,18 @@ def time_one_death(cluster: Cluster, victim: Node, within_s: float = 60.0, *, de
     false = FalseDeaths(cluster, deaf)
 
     def watch(node: Node, change: MemberChange) -> None:
-        if change.member.node_id == node_id and node.address in asked:
+        if change.member.node_id == node_id and node.address in expected:
             if change.member.state == "suspect":
-                suspected.append(cluster.clock.now - began)
+                suspected.append(cluster.clock.now - started)
             elif change.member.state == "dead":
-                learned.setdefault(node.address, cluster.clock.now - began)
+                learned.setdefault(node.address, cluster.clock.now - started)
 
     cluster.watchers.append(watch)
     cluster.kill(victim)
-    asked = {node.address for node in cluster.nodes.values()} - {node.address for node in deaf}
-    cluster.run(within_s, lambda: len(learned) == len(asked))
+    expected = {node.address for node in cluster.nodes.values()} - {node.address for node in deaf}
+    cluster.run(within_s, lambda: len(learned) == len(expected))
     cluster.watchers.remove(watch)
-    times = [*learned.values(), *[math.inf] * (len(asked) - len(learned))]
+    times = [*learned.values(), *[math.inf] * (len(expected) - len(learned))]
     return Death(min(suspected, default=math.inf), min(times), max(times), false.of_healthy)
 
 
@@ -219,7 +219,7 @@ def mass_restart(count: int, share: float, *, seed: int = 1, within_s: float = 1
 
 def _learned(cluster: Cluster, fresh: set[str], expected: int, within_s: float) -> Upheaval:
     """Run until the `fresh` nodes and their peers know each other, which takes `expected` observations."""
-    began = cluster.clock.now
+    started = cluster.clock.now
     false = FalseDeaths(cluster)
     times: dict[tuple[str, str], float] = {}
     for node in cluster.nodes.values():
@@ -231,12 +231,12 @@ def _learned(cluster: Cluster, fresh: set[str], expected: int, within_s: float) 
         if member.state != "alive" or known is None or known is node or member.incarnation < known.swim.me.started:
             return
         if known.node_id in fresh or node.node_id in fresh:
-            times.setdefault((node.address, member.address), cluster.clock.now - began)
+            times.setdefault((node.address, member.address), cluster.clock.now - started)
 
     cluster.watchers.append(watch)
-    while cluster.clock.now - began < within_s:
+    while cluster.clock.now - started < within_s:
         if cluster.run(0.5, lambda: len(times) == expected) or len(times) == expected:
             break
     nodes = list(cluster.nodes.values())
-    took = cluster.clock.now - began
-    return Upheaval(spread_of(list(times.values()), expected), _cost(cluster, nodes, took), false.of_healthy)
+    elapsed = cluster.clock.now - started
+    return Upheaval(spread_of(list(times.values()), expected), _cost(cluster, nodes, elapsed), false.of_healthy)

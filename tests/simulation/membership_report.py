@@ -125,10 +125,10 @@ def measure(count: int, condition: Condition, seed: int) -> str:
 def measure_storm(count: int, name: str, seed: int) -> str:
     """One row: many changes at once."""
     seen = STORMS[name](count, seed=seed)
-    took = seen.spread.all
+    elapsed = seen.spread.all
     return (
         f"| {count} | {name} | {format_spread(seen.spread)} | | {seen.cost.messages:.1f} |"
-        f" {seen.cost.bytes + seen.cost.exchanged:.0f} | ({seen.false}, {took:.0f} s) | | |"
+        f" {seen.cost.bytes + seen.cost.exchanged:.0f} | ({seen.false}, {elapsed:.0f} s) | | |"
     )
 
 
@@ -139,7 +139,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     arguments = parser.parse_args()
-    began = time.monotonic()
+    started = time.monotonic()
     print(f"LAN profile, seed {arguments.seed}; times are seconds of virtual time, traffic is per node.\n\n{HEAD}")
     with ProcessPoolExecutor(arguments.processes) as pool:
         rows = [
@@ -148,7 +148,7 @@ def main() -> None:
         ]
         for row in rows:
             print(row.result(), flush=True)
-    print(f"\nmeasured in {time.monotonic() - began:.0f} s")
+    print(f"\nmeasured in {time.monotonic() - started:.0f} s")
 
 
 if __name__ == "__main__":

@@ -126,8 +126,8 @@ def test_changing_loads_add_no_traffic_and_delay_no_updates() -> None:
     assert cost_of_idling(cluster, nodes, 10).messages < 1.1 * idling
     assert spread_one_update(cluster, nodes[0]).all <= formula_s(150, 0)
     cluster.run(30)
-    told = {node.node_id: node.swim._view.me.load[2] for node in nodes}
-    known = [member.busy == told[member.node_id] for node in nodes for member in node.swim.members()]
+    loads = {node.node_id: node.swim._view.me.load[2] for node in nodes}
+    known = [member.busy == loads[member.node_id] for node in nodes for member in node.swim.members()]
     assert sum(known) > 0.99 * len(known)
 
 
@@ -242,15 +242,15 @@ def test_graceful_leave_is_never_seen_as_a_death(count: int, loss: float) -> Non
     cluster, nodes = cluster_of(count, loss=loss)
     cluster.run(3)
     gone, others = nodes[0], nodes[1:]
-    believed: set[str] = set()
-    cluster.watchers.append(lambda node, change: believed.add(change.member.state))
+    seen_states: set[str] = set()
+    cluster.watchers.append(lambda node, change: seen_states.add(change.member.state))
     cluster.perform(gone, gone.swim.leave())
     assert cluster.run(0.2 if loss == 0 else 2, lambda: gone.swim.leave_complete)
     cluster.kill(gone)
     assert cluster.run(5, lambda: all(_state(node, gone) == "left" for node in others))
     cluster.run(10)
     assert all(_state(node, gone) == "left" for node in others)
-    assert "dead" not in believed
+    assert "dead" not in seen_states
 
 
 def _state(at: Node, of: Node) -> str | None:

@@ -159,8 +159,8 @@ def test_far_future_finalization_is_accepted_and_its_value_requested() -> None:
     far = ITERATIONS_AHEAD * 3
     core, _ = started(RING.follower(1))
     core.step("v0", RING.certificate(far, Phase.FINALIZE, DIGEST))
-    asked = [message for _ in range(2) for message in sent(core.tick()) if isinstance(message, Status)]
-    assert asked[0].needs == DIGEST
+    requests = [message for _ in range(2) for message in sent(core.tick()) if isinstance(message, Status)]
+    assert requests[0].needs == DIGEST
     assert decisions(core.step("v0", Proposal(far, VALUE, 0, b"")))[0].value == VALUE
 
 
@@ -169,8 +169,8 @@ def test_decided_validator_catches_up_a_restarted_one() -> None:
     decided.step("v0", RING.certificate(40, Phase.FINALIZE, DIGEST))
     decided.step("v0", Proposal(40, VALUE, 0, b""))
     late, _ = started(RING.leader(1))
-    answers = sent(decided.step(late.me, Status(1)))
-    assert [d.value for answer in answers for d in decisions(late.step(decided.me, answer))] == [VALUE]
+    responses = sent(decided.step(late.me, Status(1)))
+    assert [d.value for response in responses for d in decisions(late.step(decided.me, response))] == [VALUE]
 
 
 def test_other_certificates_from_far_ahead_are_dropped() -> None:
@@ -292,8 +292,8 @@ def test_a_proposal_with_more_justification_than_iterations_is_dropped() -> None
 def test_value_requests_are_rate_limited() -> None:
     core, _ = started(RING.leader(1))
     digest = digest_of(b"ok mine")
-    answers = [message for _ in range(50) for message in sent(core.step("v0", Status(1, digest)))]
-    assert len([message for message in answers if isinstance(message, Proposal)]) == 1
+    responses = [message for _ in range(50) for message in sent(core.step("v0", Status(1, digest)))]
+    assert len([message for message in responses if isinstance(message, Proposal)]) == 1
 
 
 def test_non_validators_are_ignored() -> None:

@@ -115,8 +115,8 @@ def test_a_snapshot_with_a_variable_that_has_no_value_is_refused_as_a_whole() ->
     source, machine = Machine(), Machine()
     source.apply(1, clients.encode(clients.Open()))
     source.apply(2, clients.encode(clients.Run(1, 1, 0, encode_command(Register(Declaration("v", "int", 1))))))
-    *others, kept = source.snapshot()
-    variables = msgspec.msgpack.decode(kept[4:])
+    *others, last_part = source.snapshot()
+    variables = msgspec.msgpack.decode(last_part[4:])
     variables[0][1] = []
     damaged = msgspec.msgpack.encode(variables)
     before = machine.digest()
@@ -163,7 +163,7 @@ def test_snapshot_is_unaffected_by_later_changes(before: list[bytes], after: lis
 @given(entries=st.lists(ENTRIES, max_size=40))
 def test_reported_changes_add_up_to_the_state(entries: list[bytes]) -> None:
     machine = Machine()
-    told: dict[str, tuple[Any, int]] = {}
+    latest: dict[str, tuple[Any, int]] = {}
     newest = 0
     for index in (1, 2, 3):
         machine.apply(index, clients.encode(clients.Open()))
@@ -172,15 +172,15 @@ def test_reported_changes_add_up_to_the_state(entries: list[bytes]) -> None:
             if isinstance(change, Change):
                 assert change.version > newest
                 assert change.version >= index
-                assert change.before == (told[change.name][1] if change.name in told else 0)
+                assert change.before == (latest[change.name][1] if change.name in latest else 0)
                 newest = change.version
-                told[change.name] = (change.value, newest)
+                latest[change.name] = (change.value, newest)
                 if change.what == "removed":
-                    del told[change.name]
+                    del latest[change.name]
     again = Machine()
     again.restore(machine.snapshot())
     assert again.variables._bytes == machine.variables._bytes  # the running total matches a recount
-    assert told == {each.declaration.name: (each.value, each.version) for each in machine.variables}
+    assert latest == {each.declaration.name: (each.value, each.version) for each in machine.variables}
     assert newest <= again.version == machine.version
 
 
@@ -259,18 +259,18 @@ def test_a_damaged_snapshot_is_refused_and_the_machine_stays_as_it_was() -> None
 def test_batch_apply_matches_individual_applies(entries: list[bytes], cuts: set[int]) -> None:
     single, together = Machine(), Machine()
     every = [clients.encode(clients.Open())] * 3 + entries
-    answers, changes = [], []
+    results, changes = [], []
     for index, entry in enumerate(every, 1):
-        answer, changed = single.apply(index, entry)
-        answers.append(answer.result if isinstance(answer, clients.Applied) else answer)
+        result, changed = single.apply(index, entry)
+        results.append(result.result if isinstance(result, clients.Applied) else result)
         changes += changed
     bounds = sorted({0, *(cut for cut in cuts if cut < len(every)), len(every)})
     found, seen = [], []
     for begin, end in pairwise(bounds):
-        told, changed = together.apply_all(begin + 1, every[begin:end])
-        found += told
+        batch_results, changed = together.apply_all(begin + 1, every[begin:end])
+        found += batch_results
         seen += changed
-    assert found == answers
+    assert found == results
     assert seen == changes
     assert together.digest() == single.digest()
 
@@ -287,17 +287,17 @@ def test_batch_with_time_and_session_entries_matches_individual_applies(size: in
     every += [encode_advance(100)] + [write(sequence) for sequence in range(28, 50)]  # two of them again
     every += [clients.encode(clients.Open()), encode_advance(200), b"?", *map(write, range(50, 80))]
     single, together = Machine(), Machine()
-    answers, changes = [], []
+    results, changes = [], []
     for index, entry in enumerate(every, 1):
-        answer, changed = single.apply(index, entry)
-        answers.append(answer.result if isinstance(answer, clients.Applied) else answer)
+        result, changed = single.apply(index, entry)
+        results.append(result.result if isinstance(result, clients.Applied) else result)
         changes += changed
     found, seen = [], []
     for begin in range(0, len(every), size):
-        told, changed = together.apply_all(begin + 1, every[begin : begin + size])
-        found += told
+        batch_results, changed = together.apply_all(begin + 1, every[begin : begin + size])
+        found += batch_results
         seen += changed
-    assert found == answers
+    assert found == results
     assert seen == changes
     assert together.digest() == single.digest()
 
@@ -327,14 +327,14 @@ def test_batched_sets_match_individual_sets(
             clients.encode(clients.Run(1, at, sequence - 1, encode_command(each)))
             for at, each in enumerate(group, sequence)
         ]
-        wanted, changes = single.apply_all(single.index + 1, entries)
+        expected, changes = single.apply_all(single.index + 1, entries)
         runs = clients.encode(clients.Runs(1, sequence, sequence - 1, len(group), encode_all(group)))
         (outcome,), seen = together.apply_all(together.index + 1, [runs])
         if isinstance(outcome, clients.CommandOutcomes):
-            assert outcome.outcomes == wanted
+            assert outcome.outcomes == expected
         else:
             assert isinstance(outcome, bytes)
-            assert decode_results(outcome) == list(map(decode_result, wanted))  # type: ignore[arg-type]  # bytes
+            assert decode_results(outcome) == list(map(decode_result, expected))  # type: ignore[arg-type]  # bytes
         assert repr(seen) == repr(changes if is_watched else changes[len(changes) - len(seen) :])
         assert together.version == single.version
         assert repr(together.variables.dump()) == repr(single.variables.dump())

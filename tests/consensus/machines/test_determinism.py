@@ -78,8 +78,8 @@ def test_result_text_is_independent_of_the_python_version(value: str, shown: str
     ):
         outcome, _ = machine.apply(1 + sequence, clients.encode(clients.Run(1, sequence, 0, encode_command(command))))
         assert isinstance(outcome, clients.Applied)
-        answer = decode_result(outcome.result)
+        result = decode_result(outcome.result)
         if sequence > 1:
-            assert isinstance(answer, Refusal)
-            told = f"mode: {shown} is not one of 'a'" if sequence == 2 else f"choices is ('a',), not ('a', {shown})"
-            assert told in answer.message
+            assert isinstance(result, Refusal)
+            expected = f"mode: {shown} is not one of 'a'" if sequence == 2 else f"choices is ('a',), not ('a', {shown})"
+            assert expected in result.message

@@ -31,10 +31,10 @@ def test_a_quarter_is_granted_as_a_burst_and_the_rest_is_paced() -> None:
     assert mesh.take(1000, "a", Want("gpt", "requests", 1, 20)) == Given(20)
     assert mesh.take(1100, "b", Want("gpt", "requests", 1, 9)) == Given(5)
     assert mesh.take(1200, "b", Want("gpt", "requests", 1, 4)) == Given(0, 401)
-    given = 25
+    granted = 25
     for log_ms in range(2000, WINDOW_MS, 250):
-        given += mesh.take(log_ms, "b", Want("gpt", "requests", 1, 50)).amount
-    assert given == 100
+        granted += mesh.take(log_ms, "b", Want("gpt", "requests", 1, 50)).amount
+    assert granted == 100
     assert mesh.take(1500 + WINDOW_MS, "a", Want("gpt", "requests", 1, 4)).amount == 2  # evenly, as time went by
 
 

@@ -70,22 +70,22 @@ class RoundHarness:
         self.index = OPENED - 1
 
     def do(self, command: Command) -> RoundAt:
-        answer = self.try_to(command)
-        assert isinstance(answer, RoundAt), answer
-        return answer
+        result = self.try_to(command)
+        assert isinstance(result, RoundAt), result
+        return result
 
     def try_to(self, command: Command) -> RoundAt | Refusal:
         self.index += 1
         refused = self.rounds.check(command)
-        answer, change = self.rounds.apply(self.index, decode_command(encode_command(command)))  # type: ignore[arg-type] # a round's
-        assert (refused is not None) == isinstance(answer, Refusal), "check and apply must agree"
-        assert change is None or not isinstance(answer, Refusal)
-        return answer
+        result, change = self.rounds.apply(self.index, decode_command(encode_command(command)))  # type: ignore[arg-type] # a round's
+        assert (refused is not None) == isinstance(result, Refusal), "check and apply must agree"
+        assert change is None or not isinstance(result, Refusal)
+        return result
 
     def rule(self, command: Command) -> str:
-        answer = self.try_to(command)
-        assert isinstance(answer, Refusal), answer
-        return answer.rule
+        result = self.try_to(command)
+        assert isinstance(result, Refusal), result
+        return result.rule
 
     @property
     def state(self) -> RoundState:
@@ -205,9 +205,9 @@ def test_candidate_with_an_invalid_trace_is_rejected() -> None:
     bare = Candidate(b'{"q":"x"}', b"[" + b" " * MAX_TRACE_BYTES + b"]", "v0")
     one = msgspec.structs.replace(bare, signature=sign_with("v0", bare.signed_bytes(ROUND)))
     whole = Submit("round", "v0", (one,))
-    answer = held.try_to(msgspec.structs.replace(whole, signature=sign_with("v0", whole.signed_bytes(ROUND))))
-    assert isinstance(answer, Refusal)
-    assert "above the limit" in answer.message
+    result = held.try_to(msgspec.structs.replace(whole, signature=sign_with("v0", whole.signed_bytes(ROUND))))
+    assert isinstance(result, Refusal)
+    assert "above the limit" in result.message
 
 
 def test_forged_or_incomplete_certificate_is_rejected() -> None:
@@ -321,7 +321,9 @@ def test_replicas_agree_for_any_order_and_restore_point(order: list[str], said: 
     commands: list[Command] = [OPEN, *(submit(node, f"text of {node}", "shared by all") for node in order)]
     for command in commands:
         held.do(command)
-    vectors = {node: scores(node, held.state, *said[5 * place : 5 * place + 5]) for place, node in enumerate(NAMES)}
+    vectors = {
+        node: scores(node, held.state, *said[5 * position : 5 * position + 5]) for position, node in enumerate(NAMES)
+    }
     for part in (0, 1):
         for node in order:
             commands.append(vectors[node][part])
@@ -343,8 +345,8 @@ def test_replicas_agree_for_any_order_and_restore_point(order: list[str], said: 
             again.restore(restored.snapshot())
             restored = again
     assert steady.digest() == restored.digest()
-    kept = restored.rounds.get("round")
-    assert kept is not None
-    proof = kept.proof()
+    stored = restored.rounds.get("round")
+    assert stored is not None
+    proof = stored.proof()
     assert proof is not None
     assert len(check_proof(proof, verify)) == 2

@@ -59,8 +59,8 @@ def test_session_expires_by_log_time(replica: Replica) -> None:
     assert replica.run(Renew("s")) == Granted(1999)
     assert replica.advance(1998) == []
     assert replica.advance(1999) == [SessionChange("s", "expired", "node-a", replica.index)]
-    answer = replica.run(Renew("s"))
-    assert (answer.subject, answer.rule) == ("s", "session")
+    result = replica.run(Renew("s"))
+    assert (result.subject, result.rule) == ("s", "session")
 
 
 def test_log_time_never_decreases(replica: Replica) -> None:
@@ -122,9 +122,9 @@ def test_a_variable_owned_by_a_dead_session_is_refused(replica: Replica) -> None
     command = Register(Declaration("v", "int", 0, session="nobody"))
     with pytest.raises(RefusedByRule, match="has ended"):
         replica.machine.check(command)
-    answer = replica.run(command)
-    assert isinstance(answer, Refusal)
-    assert (answer.subject, answer.rule) == ("v", "session")
+    result = replica.run(command)
+    assert isinstance(result, Refusal)
+    assert (result.subject, result.rule) == ("v", "session")
     replica.run(Start("nobody", "node-a", 500))
     replica.machine.check(command)
     assert isinstance(replica.run(command), Written)

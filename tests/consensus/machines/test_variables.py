@@ -38,7 +38,7 @@ TEMPERATURE = Declaration("temperature", "float", 0.7, ge=0.0, le=2.0)
 
 def apply(variables: Variables, *commands: Command, first_index: int = 1) -> list[Any]:
     """Apply commands at successive indexes and return the results, asserting that `check` predicts rejections."""
-    answers = []
+    results = []
     for index, command in enumerate(commands, first_index):
         predicted = variables.check(command)
         result, change = variables.apply(index, index * 10, command)
@@ -47,8 +47,8 @@ def apply(variables: Variables, *commands: Command, first_index: int = 1) -> lis
         else:
             assert predicted == (result if isinstance(result, Refusal) else None)
         assert change is None or change.version == index
-        answers.append(result)
-    return answers
+        results.append(result)
+    return results
 
 
 @pytest.mark.parametrize(
@@ -167,8 +167,8 @@ def test_a_different_declaration_is_refused_naming_what_differs() -> None:
 
 
 def test_an_unknown_variable_is_refused_by_name() -> None:
-    answers = apply(Variables(), Set("nothing", 1), Compare("nothing", 1, 2))
-    assert {(result.subject, result.rule) for result in answers} == {("nothing", "unknown")}
+    results = apply(Variables(), Set("nothing", 1), Compare("nothing", 1, 2))
+    assert {(result.subject, result.rule) for result in results} == {("nothing", "unknown")}
 
 
 def test_a_version_is_the_index_of_its_entry_and_history_is_bounded() -> None:
@@ -269,9 +269,9 @@ def test_total_text_size_is_bounded_and_excludes_evicted_history() -> None:
         assert variables.apply(index, 0, Set("full", text))[0] == Written(index)
     left = MAX_TOTAL_BYTES // MAX_TEXT_LENGTH - 1000 - 2
     assert left > 0
-    answers = apply(variables, *[Set("rest", text)] * (left + 1), first_index=5000)
-    assert answers[:left] == [Written(5000 + at) for at in range(left)]
-    assert (answers[left].subject, answers[left].rule) == ("rest", "limit")
+    results = apply(variables, *[Set("rest", text)] * (left + 1), first_index=5000)
+    assert results[:left] == [Written(5000 + at) for at in range(left)]
+    assert (results[left].subject, results[left].rule) == ("rest", "limit")
     assert apply(variables, Set("full", text), first_index=6000) == [Written(6000)]  # evicts as much as it adds
     apply(variables, Unregister("full"), Unregister("rest"), first_index=6001)
     assert apply(variables, Set("small", text, {"k": "v"}), first_index=7000) == [Written(7000)]
@@ -313,13 +313,13 @@ def test_columnar_sets_match_individual_sets(
         expected = [alone.apply(version, 7, command) for version, command in enumerate(commands, begin)]
         applied = together.apply_sets(begin, 7, sets, is_watched=is_watched)
         assert applied is not None
-        answers, changes = applied
-        if isinstance(answers, WrittenAll):
-            answers = list(map(Written, range(answers.first, answers.first + answers.count)))
-        assert answers == [result for result, _ in expected]
-        wanted = [change for _, change in expected if change is not None]
-        assert changes == (wanted if is_watched else wanted[len(wanted) - len(changes) :])
-        assert is_watched or len(changes) >= min(len(wanted), 4)
+        results, changes = applied
+        if isinstance(results, WrittenAll):
+            results = list(map(Written, range(results.first, results.first + results.count)))
+        assert results == [result for result, _ in expected]
+        expected_values = [change for _, change in expected if change is not None]
+        assert changes == (expected_values if is_watched else expected_values[len(expected_values) - len(changes) :])
+        assert is_watched or len(changes) >= min(len(expected_values), 4)
         assert together.dump() == alone.dump()
         restored = Variables()
         restored.restore(together.dump())

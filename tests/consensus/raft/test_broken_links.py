@@ -14,7 +14,7 @@ PATIENT = msgspec.structs.replace(SETTINGS, election_timeout_ticks=100, lease_ti
 
 
 def follower(name: str, voters: str = "abc") -> Node:
-    """A node that has just heard its leader, a."""
+    """A node that has just received a message from its leader, a."""
     one = Node(name, founding(Configuration(tuple(voters))), PATIENT)
     one.tick(200)
     one.step("a", Append(9, 1, 1, 1, 1, []))
@@ -56,17 +56,17 @@ def test_disconnected_follower_votes_only_after_the_lease_expires(waited: int, g
     c = follower("c")
     c.do(c.core.lost("a"))
     c.tick(waited)
-    (answer,) = c.step("b", PreVote(10, 1, 1))
-    assert isinstance(answer, PreVoteReply)
-    assert answer.granted is granted
+    (response,) = c.step("b", PreVote(10, 1, 1))
+    assert isinstance(response, PreVoteReply)
+    assert response.granted is granted
 
 
 def test_connected_follower_rejects_candidates() -> None:
     c = follower("c")
     c.tick(50)
-    (answer,) = c.step("b", PreVote(10, 1, 1))
-    assert isinstance(answer, PreVoteReply)
-    assert not answer.granted
+    (response,) = c.step("b", PreVote(10, 1, 1))
+    assert isinstance(response, PreVoteReply)
+    assert not response.granted
 
 
 def test_early_rejections_do_not_end_the_campaign() -> None:
@@ -82,9 +82,9 @@ def test_early_rejections_do_not_end_the_campaign() -> None:
 
 
 def test_four_survivors_of_five_stagger_their_campaigns() -> None:
-    stood = []
+    campaign_ticks = []
     for name in "bcde":
         one = follower(name, "abcde")
         one.do(one.core.lost("a"))
-        stood.append(ticks_until_campaign(one))
-    assert stood == [19, 17, 15, 13]
+        campaign_ticks.append(ticks_until_campaign(one))
+    assert campaign_ticks == [19, 17, 15, 13]

@@ -127,7 +127,7 @@ class Adder:
     def __init__(self, *, answers_at_once: bool = True, **limits: int) -> None:
         self.ran: list[bytes] = []
         self.answers_at_once = answers_at_once
-        self.sessions = ClientSessions(self.run, packing=Packing(self.run_all, unpacked, each_answer), **limits)
+        self.sessions = ClientSessions(self.run, packing=Packing(self.run_all, unpacked, each_result), **limits)
 
     def run(self, _index: int, command: bytes) -> bytes:
         self.ran.append(command)
@@ -137,8 +137,8 @@ class Adder:
         commands = unpacked(packed)
         if commands is None or len(commands) != count:
             return None
-        answers = [self.run(index, command) for command in commands]
-        return msgspec.msgpack.encode(answers) if self.answers_at_once else answers
+        results = [self.run(index, command) for command in commands]
+        return msgspec.msgpack.encode(results) if self.answers_at_once else results
 
 
 def unpacked(packed: bytes) -> list[bytes] | None:
@@ -148,8 +148,8 @@ def unpacked(packed: bytes) -> list[bytes] | None:
         return None
 
 
-def each_answer(answer: bytes) -> list[bytes]:
-    return msgspec.msgpack.decode(answer, type=list[bytes])
+def each_result(result: bytes) -> list[bytes]:
+    return msgspec.msgpack.decode(result, type=list[bytes])
 
 
 def several(session: int, first: int, *commands: bytes, acknowledged: int = 0) -> bytes:
@@ -211,9 +211,9 @@ def test_batch_results_match_individual_results(
             adder.sessions.apply(index, encode(Open()))
     for index, (session, first, acknowledged, more) in enumerate(entries, 3):
         commands = [b"%d/%d" % (session, sequence) for sequence in range(first, first + more + 1)]
-        wanted: list[Any] = []
+        expected: list[Any] = []
         for sequence, command in enumerate(commands, first):
-            wanted.append(plain.sessions.apply(index, encode(Run(session, sequence, acknowledged, command))))
+            expected.append(plain.sessions.apply(index, encode(Run(session, sequence, acknowledged, command))))
         if index == cut:
             restored = Adder(answers_at_once=at_once, limit_answers=9)
             restored.sessions.restore(packed.sessions.dump())
@@ -222,8 +222,8 @@ def test_batch_results_match_individual_results(
         if isinstance(outcome, CommandOutcomes):
             found: list[Any] = [Applied(each) if isinstance(each, bytes) else each for each in outcome.outcomes]
         elif isinstance(outcome, Applied):
-            found = [Applied(each) for each in each_answer(outcome.result)]
+            found = [Applied(each) for each in each_result(outcome.result)]
         else:
             found = [outcome] * len(commands)
-        assert found == wanted
+        assert found == expected
         assert packed.ran == plain.ran

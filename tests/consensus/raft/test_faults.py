@@ -132,7 +132,7 @@ def test_fault_8_a_node_stuck_at_a_higher_term_is_brought_back_by_an_election() 
     """etcd #9586, raft-rs #84: with pre-vote and check-quorum neither side would listen to the other."""
     cluster = Cluster("abc")
     cluster.elect("a")
-    cluster["c"].do(cluster["c"].core.step("x", AppendReject(7, 0, 0, 0, 0)))  # it heard of term 7 somewhere
+    cluster["c"].do(cluster["c"].core.step("x", AppendReject(7, 0, 0, 0, 0)))  # it learns of term 7
     cluster.propose("a", b"x")
     cluster.tick(6 * T)
     assert len(cluster.leaders()) == 1
@@ -368,14 +368,14 @@ def test_fault_19_sleeping_follower_campaigns_on_time_and_ignores_stalls() -> No
     cluster = Cluster("abc")
     cluster.elect("a")
     c = cluster["c"]
-    began, left, rest = c.core.state.now, c.core.state.countdown, c.core.rest()
+    started, left, rest = c.core.state.now, c.core.state.countdown, c.core.rest()
     assert 1 < rest < left
     c.do(c.core.tick(600))
     assert c.core.state.countdown == left - rest
     while c.core.role is Role.FOLLOWER:
         assert c.core.rest() <= max(1, c.core.state.countdown - 1)
         c.do(c.core.tick(c.core.rest()))
-    assert c.core.state.now == began + 600 + left - rest
+    assert c.core.state.now == started + 600 + left - rest
     assert c.core.rest() == 1
 
 

@@ -125,10 +125,10 @@ def test_follower_read_waits_until_the_read_index_is_applied() -> None:
     cluster.propose("a", b"x")
     cluster.settle()
     b.do(b.core.read(["r"]))
-    ((to, asked),) = b.take()
+    ((to, request),) = b.take()
     assert to == "a"
-    assert isinstance(asked, ReadIndex)
-    b.step("a", ReadIndexReply(2, asked.id, 3))
+    assert isinstance(request, ReadIndex)
+    b.step("a", ReadIndexReply(2, request.id, 3))
     assert b.ready == []
     cluster.heal()
     cluster.tick(3)
@@ -141,14 +141,14 @@ def test_read_reply_from_before_a_restart_is_ignored() -> None:
     cluster.tick(3)
     b = cluster["b"]
     b.do(b.core.read(["before"]))
-    ((_, asked),) = b.take()
-    assert isinstance(asked, ReadIndex)
+    ((_, request),) = b.take()
+    assert isinstance(request, ReadIndex)
     b.core.state.rng.random()
     b.restart()
     b.core.state.read_number += 12345  # another start draws another number
     b.step("a", Append(2, 2, 2, 2, 9, []))
     b.do(b.core.read(["after"]))
-    b.step("a", ReadIndexReply(2, asked.id, 0))
+    b.step("a", ReadIndexReply(2, request.id, 0))
     assert b.ready == []
 
 

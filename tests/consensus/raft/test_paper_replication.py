@@ -96,8 +96,8 @@ def test_5_3_a_follower_refuses_entries_that_do_not_build_on_one_it_has(
     terms: list[int], prev_index: int, prev_term: int, hint_index: int, hint_term: int
 ) -> None:
     a = node("abc", terms, term=4)
-    answer = a.step("b", Append(4, prev_index, prev_term, 0, 7, [Entry(4, b"new")]))
-    assert answer == [AppendReject(4, prev_index, hint_index, hint_term, 7)]
+    response = a.step("b", Append(4, prev_index, prev_term, 0, 7, [Entry(4, b"new")]))
+    assert response == [AppendReject(4, prev_index, hint_index, hint_term, 7)]
     assert a.terms() == terms
 
 

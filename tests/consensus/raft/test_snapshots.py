@@ -163,7 +163,7 @@ def test_retained_entries_are_bounded_in_bytes(sizes: list[int], gone: int, limi
     log.compact(3 + min(gone, len(sizes)))
     last = data.draw(st.integers(log.base_index, log.last_index))
     first = log.first_within(last, limit)
-    kept = [len(entry.data) for entry in log.slice(first, last)]
-    assert sum(kept) <= limit
+    stored_sizes = [len(entry.data) for entry in log.slice(first, last)]
+    assert sum(stored_sizes) <= limit
     if first > log.base_index + 1:
-        assert sum(kept) + len(log.slice(first - 1, first - 1)[0].data) > limit, "and as much as fits"
+        assert sum(stored_sizes) + len(log.slice(first - 1, first - 1)[0].data) > limit, "and as much as fits"

@@ -1,6 +1,6 @@
 """Golden transcripts of message exchanges, so that protocol changes show up as diffs."""
 
-# ruff: noqa: E501  what was said stands on one line each
+# ruff: noqa: E501  one message per line
 
 from __future__ import annotations
 

@@ -126,12 +126,12 @@ def commitment(reveal: Reveal) -> Commitment:
     return Commitment(reveal.node_id, reveal.commitment_hash(ROUND))
 
 
-def why(reveal: Reveal, promised: Commitment | None) -> str | None:
+def rejection_reason(reveal: Reveal, promised: Commitment | None) -> str | None:
     return reveal_error(reveal, promised, digest_of(b"set"), 2, ROUND, verify)
 
 
 def test_a_reveal_that_opens_its_commitment_counts() -> None:
-    assert why(vector("v0", (1, 2)), commitment(vector("v0", (1, 2)))) is None
+    assert rejection_reason(vector("v0", (1, 2)), commitment(vector("v0", (1, 2)))) is None
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_a_reveal_that_opens_its_commitment_counts() -> None:
     ],
 )
 def test_invalid_reveal_reports_the_reason(reveal: Reveal, promised: Commitment | None, reason: str) -> None:
-    assert reason in str(why(reveal, promised))
+    assert reason in str(rejection_reason(reveal, promised))
 
 
 def test_a_commitment_hides_equal_scores_of_two_validators() -> None:
@@ -199,9 +199,9 @@ def test_the_quality_of_every_chosen_demo_lies_in_the_honest_range(
     honest = {f"v{number}": data.draw(rows) for number in range(3)}
     chosen = select(merged, {**honest, "liar": data.draw(rows)}, 1, 4, Weights())
     for one in chosen:
-        place = [m.digest for m in merged].index(one.digest)
-        said = [scores[place] for scores in honest.values()]
-        assert min(said) <= one.quality <= max(said)
+        position = [m.digest for m in merged].index(one.digest)
+        honest_scores = [scores[position] for scores in honest.values()]
+        assert min(honest_scores) <= one.quality <= max(honest_scores)
 
 
 # Similarity.
@@ -257,8 +257,8 @@ def test_no_two_chosen_demos_are_near_duplicates(proposed: list[Candidate], data
     limit = data.draw(st.integers(100_000, SCALE))
     chosen = choose(merged, scores, 8, Weights(near_duplicate=limit))
     counted = [tokens_of(one.demo) for one in chosen]
-    for place, one in enumerate(counted):
-        assert all(similarity(one, other) < limit for other in counted[:place])
+    for position, one in enumerate(counted):
+        assert all(similarity(one, other) < limit for other in counted[:position])
 
 
 @given(candidates, st.randoms(use_true_random=False), st.data())
@@ -279,7 +279,7 @@ def test_any_order_of_arrival_gives_the_same_demos_and_digest(
 
 def test_quality_decides_first_and_diversity_next() -> None:
     merged = merge([candidate("red green blue"), candidate("red green seven"), candidate("one two three")])
-    by_text = {one.demo: place for place, one in enumerate(merged)}
+    by_text = {one.demo: position for position, one in enumerate(merged)}
     scores = [0, 0, 0]
     scores[by_text[demo("red green blue")]] = 900_000
     scores[by_text[demo("red green seven")]] = 890_000
@@ -308,8 +308,8 @@ def test_no_node_exceeds_its_quota_and_others_fill_the_set() -> None:
     chosen = choose(merged, praised, 8, Weights(), f=1)
     assert sum(one.proposers == ("liar",) for one in chosen) == 3, "8 of 4 proposers, one of whom may lie"
     assert len(chosen) == 8
-    damned = [SCALE - score for score in praised]
-    assert not any(one.proposers == ("liar",) for one in choose(merged, damned, 8, Weights(), f=1))
+    inverted = [SCALE - score for score in praised]
+    assert not any(one.proposers == ("liar",) for one in choose(merged, inverted, 8, Weights(), f=1))
 
 
 def test_copying_candidates_does_not_reduce_the_quota_of_their_author() -> None:

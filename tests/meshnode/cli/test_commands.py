@@ -75,16 +75,16 @@ async def test_calling_an_ecosystem_needs_no_node_flag(
 async def test_reload_reports_each_node_and_fails_if_any_failed(
     meshnode: CommandLine, node: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers: dict[str, Reloaded | AppError] = {"aa": Reloaded("v1", ["qa"]), "bb": AppError("it has a typo")}
+    responses: dict[str, Reloaded | AppError] = {"aa": Reloaded("v1", ["qa"]), "bb": AppError("it has a typo")}
 
     async def request(peer: str, message: Reload, *, timeout_s: float) -> Reloaded:
-        if isinstance(answer := answers[peer], AppError):
+        if isinstance(answer := responses[peer], AppError):
             raise answer
         return answer
 
     monkeypatch.setattr(node.mesh, "request", request)
     qa = frozenset({"qa"})
-    both = [Member(name=f"node-{one[0]}", node_id=one, state="alive", address="", programs=qa) for one in answers]
+    both = [Member(name=f"node-{one[0]}", node_id=one, state="alive", address="", programs=qa) for one in responses]
     monkeypatch.setattr(node.mesh, "members", lambda: both, raising=False)
     alone = await meshnode.run("reload")
     assert (alone.code, alone.err) == (0, "node-a has loaded version v1: qa\n")
@@ -100,8 +100,8 @@ async def test_an_event_carries_json_or_text(meshnode: CommandLine, node: StandI
 
 
 async def test_query_prints_responders_and_fails_without_any(meshnode: CommandLine, node: StandIn) -> None:
-    answers = await meshnode.run("query", "echo", "[1]", "--timeout", "2", "--json")
-    assert answers.json == [{"name": "node-a", "node_id": "aa", "answer": [[1], 2.0]}]
+    responses = await meshnode.run("query", "echo", "[1]", "--timeout", "2", "--json")
+    assert responses.json == [{"name": "node-a", "node_id": "aa", "answer": [[1], 2.0]}]
     shown = await meshnode.run("query", "echo")
     assert "node-a" in shown.out
     assert "1 of 1 nodes answered" in shown.err

@@ -53,7 +53,7 @@ def test_a_selection_without_proof_is_still_written(tmp_path, monkeypatch):
     data.write_text('{"question": "abc", "answer": "ABC"}\n')
     monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
     done = CliRunner().invoke(select, ["qa", str(data), "--out", str(out)])
-    (told,) = [line for line in done.stderr.splitlines() if str(out) in line]
-    assert told.startswith(f"{out} has the demos but no proof")
-    assert "3 nodes are too few" in told
+    (message,) = [line for line in done.stderr.splitlines() if str(out) in line]
+    assert message.startswith(f"{out} has the demos but no proof")
+    assert "3 nodes are too few" in message
     assert json.loads(out.read_text()) == {"demos": ALONE["demos"]}

@@ -54,7 +54,9 @@ async def test_a_healthy_node_passes_every_check(meshnode: CommandLine) -> None:
     async with running(direct_links=True) as node:
         address = node.ready["gossip"]
         checks = await healthy(meshnode, address)
-        channels = {f"{name}, TCP {place.removeprefix('tcp://')}" for name, place in node.ready["channels"].items()}
+        channels = {
+            f"{name}, TCP {endpoint.removeprefix('tcp://')}" for name, endpoint in node.ready["channels"].items()
+        }
         gossip = f"gossip, UDP {port_of(address)}"
         writes = f"small calls and variables, TCP {port_of(address)}"
         assert set(checks) >= {"name", gossip, writes, "mesh key", "clock", "advertised address", *channels}
@@ -191,8 +193,8 @@ class LateClock(asyncio.DatagramProtocol):
         assert isinstance(request, JoinRequest)
         record = Record(node_id="a" * 32, name="late", incarnation=1, address=self.address, started=1)
         clock_ms = int((time.time() - 120) * 1000)
-        answer = JoinResponse(request.nonce, "m", encode(Alive(record)), None, clock_ms)
-        self.transport.sendto(PlainEnvelope().seal(encode(answer), None), addr)
+        response = JoinResponse(request.nonce, "m", encode(Alive(record)), None, clock_ms)
+        self.transport.sendto(PlainEnvelope().seal(encode(response), None), addr)
 
 
 async def test_clock_skew_is_reported(meshnode: CommandLine) -> None:

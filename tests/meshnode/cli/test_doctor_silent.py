@@ -14,7 +14,7 @@ from meshnode.errors import Unreachable
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 
-TROUBLE = "no leader: 1 of 3 voters is up; waiting for beta, gamma"
+PROBLEM = "no leader: 1 of 3 voters is up; waiting for beta, gamma"
 
 
 def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,28 +36,28 @@ def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatc
 
 def test_a_model_that_waits_for_a_leader_is_not_blamed(monkeypatch: pytest.MonkeyPatch) -> None:
     models = [{"node_id": "1", "model": "tiny", "node": "alpha"}, {"node_id": "1", "model": "free", "node": "alpha"}]
-    answers = {
+    responses = {
         "/models": models,
         "/members": [{"node_id": "1", "state": "alive"}],
-        "/health": {"components": {"consensus": {"status": "degraded", "problem": TROUBLE}}},
+        "/health": {"components": {"consensus": {"status": "degraded", "problem": PROBLEM}}},
     }
 
-    def post(node: LocalNode, path: str, asked: list[tuple[str, str]], *, timeout_s: float) -> Any:
+    def post(node: LocalNode, path: str, query: list[tuple[str, str]], *, timeout_s: float) -> Any:
         assert timeout_s <= 5
-        if asked == [("1", "tiny")]:
+        if query == [("1", "tiny")]:
             raise Unreachable(f"{node.http} did not respond within 5 s")
         return [{"model": "free", "node": "alpha", "status": 200, "error": "", "took_s": 0.1}]
 
-    monkeypatch.setattr(doctor_models, "get", lambda node, path: answers[path])
+    monkeypatch.setattr(doctor_models, "get", lambda node, path: responses[path])
     monkeypatch.setattr(doctor_models, "post", post)
     tiny, free = doctor_models.check_models([LocalNode("h:1", "token", name="alpha")])
-    assert (tiny.check, tiny.ok, tiny.found) == ("model tiny at alpha", False, TROUBLE)
+    assert (tiny.check, tiny.ok, tiny.found) == ("model tiny at alpha", False, PROBLEM)
     assert "start its model server" not in tiny.advice
     assert free.ok
 
 
 def test_losing_the_leader_during_a_probe_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    parts = iter([{"status": "ok"}, {"status": "degraded", "problem": TROUBLE}])
+    parts = iter([{"status": "ok"}, {"status": "degraded", "problem": PROBLEM}])
 
     def get(_: LocalNode, path: str) -> Any:
         if path == "/health":
@@ -68,14 +68,14 @@ def test_losing_the_leader_during_a_probe_is_reported(monkeypatch: pytest.Monkey
     monkeypatch.setattr(doctor_models, "get", get)
     monkeypatch.setattr(doctor_models, "post", lambda *_, **__: [silent])
     (found,) = doctor_models.check_models([LocalNode("h:1", "token", name="alpha")])
-    assert (found.ok, found.found) == (False, TROUBLE)
+    assert (found.ok, found.found) == (False, PROBLEM)
 
 
 async def test_doctor_health_and_advice_name_the_missing_voters(meshnode: CommandLine, node: StandIn) -> None:
-    node.components = {"consensus": {"status": "degraded", "term": 2, "problem": TROUBLE}}
+    node.components = {"consensus": {"status": "degraded", "term": 2, "problem": PROBLEM}}
     (row,) = [line for line in (await meshnode.run("doctor")).out.splitlines() if "consensus" in line]
-    assert TROUBLE in row
-    assert TROUBLE in (await meshnode.run("health")).out
+    assert PROBLEM in row
+    assert PROBLEM in (await meshnode.run("health")).out
     outcome = await meshnode.run("advice")
-    assert TROUBLE in outcome.err
+    assert PROBLEM in outcome.err
     assert "no changes are needed" not in outcome.err

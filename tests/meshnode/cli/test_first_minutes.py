@@ -91,11 +91,14 @@ def member(name: str, node_id: str, address: str, state: MemberState = "alive") 
 
 
 def test_a_forgotten_seed_warns() -> None:
-    me, beside = member("b", "b", "127.0.0.1:2"), LocalNode("127.0.0.1:9", name="a", node_id="a", gossip="127.0.0.1:1")
-    (message,) = startup_warnings(me, "mine", [me], [beside])
+    me, neighbor = (
+        member("b", "b", "127.0.0.1:2"),
+        LocalNode("127.0.0.1:9", name="a", node_id="a", gossip="127.0.0.1:1"),
+    )
+    (message,) = startup_warnings(me, "mine", [me], [neighbor])
     assert "a mesh of its own; to join the local node a" in message
     assert "--seed 127.0.0.1:1" in message
-    assert not list(startup_warnings(me, "mine", [me, member("c", "c", "127.0.0.1:3")], [beside])), (
+    assert not list(startup_warnings(me, "mine", [me, member("c", "c", "127.0.0.1:3")], [neighbor])), (
         "it has joined another on purpose"
     )
     assert not list(startup_warnings(me, "mine", [me], []))

@@ -10,7 +10,7 @@ from tests.meshnode.server.standin import StandIn
 
 HEAVY = {"asyncio", "cryptography", "httpx", "pydantic", "rich", "sqlalchemy", "starlette", "structlog", "zmq"}
 #: Further modules that an HTTP-only command does not need.
-BESIDE = {"msgspec", "secrets", "shutil", "subprocess"}
+EXTRA_MODULES = {"msgspec", "secrets", "shutil", "subprocess"}
 
 
 async def loaded_by(meshnode: CommandLine, *arguments: str) -> set[str]:
@@ -37,7 +37,7 @@ async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLin
         "meshnode.core.import_hooks",
         "channels",
     }
-    assert loaded & (HEAVY | BESIDE) == set()
+    assert loaded & (HEAVY | EXTRA_MODULES) == set()
 
 
 async def test_a_node_loads_no_extra_or_database_library_at_startup(meshnode: CommandLine) -> None:

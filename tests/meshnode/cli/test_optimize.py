@@ -95,10 +95,10 @@ async def test_ctrl_c_saves_progress_and_prints_the_resume_command(meshnode: Com
         while not runs.load_history(run.run_id):  # noqa: ASYNC110 - waits for another process
             await asyncio.sleep(0.02)
     process.send_signal(signal.SIGINT)
-    _, said = await process.communicate()
+    _, stderr = await process.communicate()
     assert process.returncode == 130
-    assert "resume with: meshnode optimize nearest" in said.decode()
-    assert f"--resume {run.run_id}" in said.decode()
+    assert "resume with: meshnode optimize nearest" in stderr.decode()
+    assert f"--resume {run.run_id}" in stderr.decode()
     run = runs.load_run(run.run_id)
     assert run.state == "stopped"
     assert run.summary is not None

@@ -196,10 +196,10 @@ async def test_a_token_file_authorizes_remote_changes(start: Start, meshnode: Co
     for host, status in (("node-a.example", 200), ("else.example", 421)):
         request = urllib.request.Request(f"http://{node['http']}/healthz", headers={"Host": host})
         try:
-            answered = (await asyncio.to_thread(urllib.request.urlopen, request, timeout=30)).status
+            http_status = (await asyncio.to_thread(urllib.request.urlopen, request, timeout=30)).status
         except urllib.error.HTTPError as error:
-            answered = error.code
-        assert (host, answered) == (host, status), "the advertised host name is accepted"
+            http_status = error.code
+        assert (host, http_status) == (host, status), "the advertised host name is accepted"
     assert (await meshnode.run(*leave, **elsewhere, MESHNODE_TOKEN_FILE=str(right))).code == 0
     await ended(node["process"])
 
@@ -325,9 +325,9 @@ async def test_a_cluster_goes_up_once_and_down_completely(meshnode: CommandLine,
 
 
 async def test_down_spares_a_process_that_only_has_the_same_id(meshnode: CommandLine, tmp_path: Path) -> None:
-    kept = {"name": "node-1", "pid": os.getpid(), "started": "1", "ready_file": "r", "log": "l", "ready": None}
+    record = {"name": "node-1", "pid": os.getpid(), "started": "1", "ready_file": "r", "log": "l", "ready": None}
     (tmp_path / "run").mkdir(mode=0o700)
-    (tmp_path / "run" / "cluster.json").write_text(json.dumps({"nodes": [kept]}))
+    (tmp_path / "run" / "cluster.json").write_text(json.dumps({"nodes": [record]}))
     assert (await meshnode.run("cluster", "down", "--json")).json == {"stopped": [], "forced": []}
     assert not is_running(os.getpid(), "1")
 

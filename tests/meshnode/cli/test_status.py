@@ -20,8 +20,8 @@ def test_durations_have_three_significant_digits():
 
 def test_departed_clients_are_omitted_and_load_is_capped(monkeypatch):
     def member(name, role, state, busy=0):
-        place = {"address": "127.0.0.1:1", "node_id": name, "tags": {}}
-        return {"name": name, "role": role, "state": state, "slots": 8, "busy": busy, **place}
+        identity = {"address": "127.0.0.1:1", "node_id": name, "tags": {}}
+        return {"name": name, "role": role, "state": state, "slots": 8, "busy": busy, **identity}
 
     clients = [member("script", "client", "left"), member("notebook", "client", "dead")]
     nodes = [member("a", "node", "alive", 9), member("b", "node", "dead", 3)]

@@ -26,6 +26,6 @@ def test_an_address_stays_whole_in_a_narrow_terminal(monkeypatch: pytest.MonkeyP
     more = {"tags": {"gpu": "yes", "zone": "eu"}, "node_id": "4622c569e0da964268f5680c96098b1d", "round_trip_s": 0.01}
     for name in ("alpha", "a-much-longer-name.of-a-host.example"):
         monkeypatch.setattr(status, "get", lambda _node, _path, name=name: [{"name": name, **member, **more}])
-        told = in_a_terminal(status.members, monkeypatch)
-        assert member["address"] in told
-        assert max(map(len, told.splitlines())) <= 80
+        lines = in_a_terminal(status.members, monkeypatch)
+        assert member["address"] in lines
+        assert max(map(len, lines.splitlines())) <= 80

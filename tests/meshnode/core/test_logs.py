@@ -161,14 +161,14 @@ async def test_records_include_node_term_channel_and_trace(monkeypatch: pytest.M
         await node.call("host-a", "grumble")
     log.info("outside")
     records = [json.loads(line) for line in out.getvalue().splitlines()]
-    joined, grumbled, outside = (
+    joined, warned, outside = (
         next(record for record in records if record["event"] == event) for event in ("joined", "not again", "outside")
     )
     assert joined["node"] == "host-a"
-    assert (grumbled["node"], grumbled["channel"], grumbled["logger"]) == ("host-a", "inference", "an.app")
-    assert grumbled["term"] >= 1
+    assert (warned["node"], warned["channel"], warned["logger"]) == ("host-a", "inference", "an.app")
+    assert warned["term"] >= 1
     assert node.spans is not None
-    assert grumbled["trace"] in {span.trace for span in node.spans.ring if span.name == "grumble"}
+    assert warned["trace"] in {span.trace for span in node.spans.ring if span.name == "grumble"}
     assert {"node", "term", "channel", "trace"}.isdisjoint(outside)
 
 

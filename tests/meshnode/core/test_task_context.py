@@ -24,25 +24,25 @@ async def test_a_run_belongs_to_the_enclosing_session(nodes: Nodes) -> None:
     await nodes.start("n1", app=session_echo_app(), workers=1)
     node = await nodes.start("n2", role="client")
 
-    async def told() -> list[dict[str, Any]]:
+    async def contexts() -> list[dict[str, Any]]:
         done = await node.evaluate("tell", [{"answer": ""}] * 4, distributed=True, keep=False)
         return [row.prediction for row in done.results]
 
-    assert await told() == [{"id": "", "attempt": None}] * 4
+    assert await contexts() == [{"id": "", "attempt": None}] * 4
     async with node.session(ttl_s=60) as session:
         await session.variables.register("attempt", int, 0)
         for attempt in range(1, 4):
             await session.variables.set("attempt", attempt)
-            assert await told() == [{"id": session.key, "attempt": attempt}] * 4
+            assert await contexts() == [{"id": session.key, "attempt": attempt}] * 4
         piped = await node.run_pipeline(Pipeline("one").step("only", "tell"), {"answer": ""})
         assert piped.output == {"id": session.key, "attempt": 3}
-        aside = asyncio.create_task(told())
+        aside = asyncio.create_task(contexts())
         assert await aside == [{"id": session.key, "attempt": 3}] * 4
         async with node.session(ttl_s=60) as inner:
-            assert (await told())[0]["id"] == inner.key != session.key
-        assert (await told())[0]["id"] == session.key
+            assert (await contexts())[0]["id"] == inner.key != session.key
+        assert (await contexts())[0]["id"] == session.key
         assert session._id not in session.key
-    assert (await told())[0]["id"] == ""
+    assert (await contexts())[0]["id"] == ""
 
 
 async def test_tool_recursion_is_bounded(nodes: Nodes) -> None:

@@ -37,25 +37,25 @@ def test_ctrl_c_while_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
     before = threads()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as seed:
         seed.bind(("127.0.0.1", 0))
-        interrupt_after(lambda: seed.recv(65536), monkeypatch)  # it asks to join, and nobody will answer
+        interrupt_after(lambda: seed.recv(65536), monkeypatch)  # its join request gets no response
         with pytest.raises(KeyboardInterrupt):
             meshnode.connect(f"127.0.0.1:{seed.getsockname()[1]}")
     assert not list(filter(is_io_thread, threads() - before))
 
 
 def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    leaving, given_up, left = threading.Event(), threading.Event(), threading.Event()
+    leaving, abandoned, left = threading.Event(), threading.Event(), threading.Event()
     mesh = meshnode.connect()
     leave, join = meshnode.Node.leave, mesh._thread.join
 
     async def leave_slowly(node: meshnode.Node) -> None:
         leaving.set()
-        await asyncio.to_thread(given_up.wait)
+        await asyncio.to_thread(abandoned.wait)
         await leave(node)
         left.set()
 
     def join_thread() -> None:
-        given_up.set()
+        abandoned.set()
         join()
 
     monkeypatch.setattr(meshnode.Node, "leave", leave_slowly)
@@ -70,7 +70,7 @@ def test_close_fails_pending_calls() -> None:
     """In threads of DSPy's, for example: they must neither wait for ever nor hold up the end of the process."""
     ended: list[BaseException] = []
 
-    def ask(mesh: meshnode.BlockingMesh, pause_s: float) -> None:
+    def send_request(mesh: meshnode.BlockingMesh, pause_s: float) -> None:
         try:
             while True:
                 mesh._run(asyncio.sleep(pause_s))
@@ -79,7 +79,10 @@ def test_close_fails_pending_calls() -> None:
 
     for _ in range(5):
         with meshnode.connect(port=0, role="node", workers=0, http=False) as mesh:
-            threads = [threading.Thread(target=ask, args=(mesh, pause_s), daemon=True) for pause_s in (0, 0, 0.001, 60)]
+            threads = [
+                threading.Thread(target=send_request, args=(mesh, pause_s), daemon=True)
+                for pause_s in (0, 0, 0.001, 60)
+            ]
             for thread in threads:
                 thread.start()
         for thread in threads:

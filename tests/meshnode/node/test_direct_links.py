@@ -67,12 +67,12 @@ async def test_frequent_caller_gets_a_link_encrypted_in_a_keyed_mesh(
 
     while not await has_one():
         pass
-    way = channel_of(client).peers.get(server.node_id).direct_link
-    before = way._tcp.count
+    direct_link = channel_of(client).peers.get(server.node_id).direct_link
+    before = direct_link._tcp.count
     await call(client, 30)
-    assert way._tcp.count >= before + 58  # there and back
-    assert (way._tcp._cipher is not None) == is_secret
-    way._tcp._connection.shutdown(socket.SHUT_RDWR)
+    assert direct_link._tcp.count >= before + 58  # there and back
+    assert (direct_link._tcp._cipher is not None) == is_secret
+    direct_link._tcp._connection.shutdown(socket.SHUT_RDWR)
     await call(client, 5)
     await until(lambda: direct_links(server) == [0], "its end")
 
@@ -89,15 +89,15 @@ async def test_coordination_channel_gets_its_own_link(nodes: Nodes) -> None:
     client = await nodes.start("client", role="client", direct_links=True)
     await nodes.elected()
 
-    async def ask(times: int) -> None:
+    async def send_requests(times: int) -> None:
         for _ in range(times):
             assert (await client.mesh.request("server", LocateLeader())).leader == server.node_id
 
     while client.status()["channels"]["coordination"]["short_ways"] == 0:
-        await ask(25)
+        await send_requests(25)
     line = client._parts.channels["coordination"].peers.get(server.node_id).direct_link._tcp
     before = line.count
-    await ask(30)
+    await send_requests(30)
     assert line.count >= before + 58  # there and back
     assert direct_links(server, client) == [0, 0]
 

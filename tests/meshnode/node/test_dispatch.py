@@ -14,7 +14,7 @@ from meshnode.errors import from_fault
 from meshnode.mesh import Caller, Request
 from meshnode.node.dispatch import Dispatch
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Count(Request[int], array_like=True, frozen=True):
@@ -51,7 +51,7 @@ async def test_abandoned_stream_is_cancelled_and_frees_the_channel() -> None:
         assert [await anext(parts) for _ in range(3)] == [0, 1, 2]
         await parts.aclose()
         assert opened["reader"].statistics()["inference"]["in_flight"] == 0
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await ended.wait()
     finally:
         for channels in opened.values():

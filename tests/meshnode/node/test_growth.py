@@ -16,7 +16,7 @@ from tests.waiting import until
 async def test_all_membership_watches_are_consumed(nodes: Nodes) -> None:
     node = await nodes.start("one")
     watches = node.directory._watches
-    await until(lambda: len(watches) >= 3, "those who follow the models, the homes and the voters")
+    await until(lambda: len(watches) >= 3, "the model, state backend and voter watchers")
     for number in range(1000):
         client = Member(name="client", node_id=f"c{number}", state="alive", address="127.0.0.1:1", role="client")
         node.directory.apply(MemberChange(client, None))

@@ -51,12 +51,12 @@ async def test_lone_surrogate_is_delivered_or_rejected() -> None:
     async with Node(Config(port=0, name="host-a", http=False, workers=0), app=app) as a:
         seeds = [a.ready["gossip"]]
         async with Node(Config(port=0, name="host-b", http=False, workers=0, seeds=seeds), app=app) as b:
-            told = []
+            messages = []
 
             async def refused(work: Awaitable[Any]) -> str:
                 with pytest.raises(MeshError) as error:
                     await work
-                told.append(str(error.value))
+                messages.append(str(error.value))
                 return type(error.value).__name__
 
             async with asyncio.timeout(60):
@@ -69,7 +69,7 @@ async def test_lone_surrogate_is_delivered_or_rejected() -> None:
                 assert (result.score, result.to_json()["results"][0]["prediction"]) == (100.0, {"answer": HALF})
                 assert await refused(b.call("host-a", "echo", "exit")) == "RemoteError"
                 assert await refused(a.call_tool("host-a", "shout", {"text": "fail"})) == "RemoteError"
-                assert all(one == SHOWN for one in told)
+                assert all(one == SHOWN for one in messages)
                 assert await refused(b.call("host-a", HALF)) == "UnknownMethod"
                 assert await refused(b.call(HALF, "echo")) == "Unreachable"
                 assert await refused(a.call_tool("host-a", "shout", {HALF: "x"})) == "InvalidInput"

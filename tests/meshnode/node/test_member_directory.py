@@ -156,18 +156,18 @@ def test_departed_member_error_has_a_time_and_hint() -> None:
 async def test_requests_to_a_dead_node_report_its_death() -> None:
     nodes = Nodes()
     try:
-        asks = await nodes.start("asks")
+        caller = await nodes.start("asks")
         await nodes.start("host-b")
-        await until(lambda: len(asks.members()) == 2, "both")
+        await until(lambda: len(caller.members()) == 2, "both")
         await nodes.crash("host-b")
-        await until(lambda: asks.members()[1].state == "dead", "its death")
-        for ask in (
-            lambda: asks.call("host-b", "add", {"a": 1, "b": 2}),
-            lambda: asks.call_tool("host-b", "add", {"a": 1, "b": 2}),
-            lambda: anext(asks.mesh.stream("host-b", CallTool("add", b""))),
-            lambda: asks.mesh.cast("host-b", VoteMessage("round", b"")),
+        await until(lambda: caller.members()[1].state == "dead", "its death")
+        for call in (
+            lambda: caller.call("host-b", "add", {"a": 1, "b": 2}),
+            lambda: caller.call_tool("host-b", "add", {"a": 1, "b": 2}),
+            lambda: anext(caller.mesh.stream("host-b", CallTool("add", b""))),
+            lambda: caller.mesh.cast("host-b", VoteMessage("round", b"")),
         ):
             with pytest.raises(Unreachable, match=r"^host-b died \d+ s ago; start it again, or call another node$"):
-                await ask()
+                await call()
     finally:
         await nodes.close()

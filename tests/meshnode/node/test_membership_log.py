@@ -17,7 +17,7 @@ def member(name: str, state: MemberState = "alive", *, role: Role = "node", sinc
     return Member(name=name, node_id=name, state=state, address="h:1", role=role, incarnation=since)
 
 
-def heard(*changes: MemberChange) -> list[tuple[str, str]]:
+def logged(*changes: MemberChange) -> list[tuple[str, str]]:
     call = MembershipLog("me", lambda: [member("me"), member("b"), member("c", "dead"), member("d", role="client")])
     call.record(MemberChange(member("me", since=100), None))
     with structlog.testing.capture_logs() as logs:
@@ -42,21 +42,21 @@ async def test_others_log_that_a_node_died_came_back_and_left(monkeypatch: pytes
     await nodes.start("a")
     try:
         with structlog.testing.capture_logs() as logs:
-            for node, told in ((await start_b(), "b died, or can't be reached"), (None, "b left")):
+            for node, expected in ((await start_b(), "b died, or can't be reached"), (None, "b left")):
                 if node is not None:
                     await crash(node)
                 else:
                     node = await start_b()
                     await until(lambda: any(one["event"] == "b came back" for one in logs), "the return in the log")
                     await node.stop()
-                await until(lambda told=told: any(one["event"] == told for one in logs), told)  # type: ignore[misc]
+                await until(lambda expected=expected: any(one["event"] == expected for one in logs), expected)  # type: ignore[misc]
     finally:
         await nodes["a"].stop()
 
 
 async def test_simultaneous_changes_share_one_line() -> None:
     died = [MemberChange(member(f"n{number:03}", "dead"), "suspect") for number in range(300)]
-    ((level, line),) = heard(*died)
+    ((level, line),) = logged(*died)
     assert level == "warning"
     assert line.startswith("300 nodes (n000, n001")
     assert line.endswith("and 292 more) died, or can't be reached")
@@ -64,7 +64,7 @@ async def test_simultaneous_changes_share_one_line() -> None:
 
 async def test_routine_updates_are_not_logged() -> None:
     assert (
-        heard(
+        logged(
             MemberChange(member("b"), "alive"),  # its load changed
             MemberChange(member("b", "suspect"), "alive"),
             MemberChange(member("b"), "suspect"),
@@ -73,9 +73,9 @@ async def test_routine_updates_are_not_logged() -> None:
         )
         == []
     )
-    assert heard(MemberChange(member("new", since=101), None)) == [("info", "new joined")]
+    assert logged(MemberChange(member("new", since=101), None)) == [("info", "new joined")]
 
 
 async def test_clients_are_logged_at_debug_level() -> None:
     gone = MemberChange(member("cli", "left", role="client"), "alive")
-    assert heard(gone) == [("debug", "client cli left")]
+    assert logged(gone) == [("debug", "client cli left")]

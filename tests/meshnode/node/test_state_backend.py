@@ -38,9 +38,9 @@ async def test_a_mesh_with_its_variables_in_redis(redis_server: RedisServer, nod
         await two.variables.set("strategy", "long")
         assert await one.variables.get("strategy", consistency="linearizable") == "long"
 
-        asked = [{"question": "how?", "answer": "100 long"}]
-        async with asyncio.timeout(60):  # until the worker has heard of the new strategy
-            while (await one.evaluate("write", asked, metric="exact", keep=False)).score < 1.0:
+        examples = [{"question": "how?", "answer": "100 long"}]
+        async with asyncio.timeout(60):  # until the worker has received the new strategy
+            while (await one.evaluate("write", examples, metric="exact", keep=False)).score < 1.0:
                 pass
     assert len(one.mesh.state.machine.variables) == 0, "none is in the mesh"
     assert one.health()["variables"]["status"] == "ok"
@@ -54,8 +54,8 @@ async def test_backend_mismatch_is_reported(redis_server: RedisServer, nodes: No
     two = await nodes.start("two")
     await until(lambda: two.health().get("variables", {}).get("elsewhere") == ["one"], "two to notice")
     await until(lambda: one.health()["variables"]["elsewhere"] == ["two"], "one to notice")
-    told = two.health()["variables"]
-    assert (told["status"], "differs from that of one" in told["problem"]) == ("degraded", True)
+    health = two.health()["variables"]
+    assert (health["status"], "differs from that of one" in health["problem"]) == ("degraded", True)
     await nodes.running.pop("one").stop()
     await until(lambda: "variables" not in two.health(), "two to be alone")
 

@@ -53,11 +53,11 @@ async def test_a_session_lives_on_while_its_block_lasts(nodes: Nodes, monkeypatc
     monkeypatch.setattr(sessions, "RENEWALS_PER_TTL", 600.0)
     node = await nodes.start("n1")
     async with node.session(ttl_s=30) as session:
-        (begun,) = node.mesh.state.machine.sessions
+        (opened,) = node.mesh.state.machine.sessions
         for _ in range(3):
             before = session_of(node).expires_ms
             await until(lambda before=before: session_of(node).expires_ms > before, "a renewal")  # type: ignore[misc]
-        assert session_of(node).expires_ms > begun.expires_ms
+        assert session_of(node).expires_ms > opened.expires_ms
         assert session.alive
 
 

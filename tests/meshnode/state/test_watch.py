@@ -34,7 +34,7 @@ async def sleeper() -> Sleeper:
     return sleeper
 
 
-def told(changes: list[watching.VariableChange]) -> list[tuple[str, Any, tuple[int, int] | None]]:
+def summarize(changes: list[watching.VariableChange]) -> list[tuple[str, Any, tuple[int, int] | None]]:
     return [(change.what, change.value, change.missed) for change in changes]
 
 
@@ -56,7 +56,7 @@ async def test_restore_without_a_gap_reports_none(sleeper: Sleeper) -> None:
     await sleeper.others.register("other", int, 0)
     sleeper.wake()
     sleeper.wake()
-    assert told(watch.take()) == [("set", 1, None), ("set", 2, None)]
+    assert summarize(watch.take()) == [("set", 1, None), ("set", 2, None)]
 
 
 async def test_removal_during_a_gap_is_reported(sleeper: Sleeper) -> None:
@@ -74,20 +74,20 @@ async def test_reregistered_variable_reports_a_gap(sleeper: Sleeper) -> None:
     await sleeper.others.unregister("n")
     await sleeper.others.register("n", int, 7)
     sleeper.wake()
-    assert told(watch.take()) == [("registered", 7, (3, 3))]
+    assert summarize(watch.take()) == [("registered", 7, (3, 3))]
 
 
 async def test_unnamed_watch_reports_a_gap_after_a_restore(sleeper: Sleeper) -> None:
     watch = sleeper.variables.watch()
     await sleeper.others.register("short", int, 0)
     sleeper.wake()
-    assert told(watch.take()) == [("registered", 0, (3, 3))]
+    assert summarize(watch.take()) == [("registered", 0, (3, 3))]
     await sleeper.others.unregister("short")
     await sleeper.others.register("shorter", int, 0)
     await sleeper.others.unregister("shorter")
     sleeper.wake()
     await sleeper.variables.set("n", 5)
-    assert told(watch.take()) == [("removed", 0, (4, 6)), ("set", 5, None)]
+    assert summarize(watch.take()) == [("removed", 0, (4, 6)), ("set", 5, None)]
 
 
 async def test_consecutive_gaps_are_merged(sleeper: Sleeper) -> None:
@@ -97,7 +97,7 @@ async def test_consecutive_gaps_are_merged(sleeper: Sleeper) -> None:
         await sleeper.others.unregister("short")
         sleeper.wake()
     await sleeper.variables.set("n", 5)
-    assert told(watch.take()) == [("set", 5, (3, 6))]
+    assert summarize(watch.take()) == [("set", 5, (3, 6))]
 
 
 async def test_a_node_that_has_just_joined_missed_nothing() -> None:
@@ -129,6 +129,6 @@ async def test_slow_reader_drops_old_changes_and_reports_the_gap(monkeypatch: py
     versions = [await variables.set("n", value) for value in range(30)]
     assert (await anext(watch)).missed == (versions[0], versions[19])
     rest = [await anext(watch) for _ in range(9)]
-    assert told(rest) == [("set", value, None) for value in range(21, 30)]
+    assert summarize(rest) == [("set", value, None) for value in range(21, 30)]
     await variables.set("n", 30)
-    assert told([await anext(watch)]) == [("set", 30, None)]
+    assert summarize([await anext(watch)]) == [("set", 30, None)]

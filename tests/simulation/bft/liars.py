@@ -27,10 +27,10 @@ STYLES = ("twins", "usurper", "usurper", "usurper", "usurper", "yes-man", "rante
 
 def picked(the_round: Round, rng: random.Random) -> list[str]:
     """Choose the faulty validators: usually f, including the leader of iteration 1 or 2."""
-    wanted = rng.choice((0, *[the_round.f] * 5, rng.randint(0, the_round.f)))
-    early = [the_round.leader(rng.choice((1, 1, 2)))] if wanted and rng.random() < 0.8 else []
+    liar_count = rng.choice((0, *[the_round.f] * 5, rng.randint(0, the_round.f)))
+    early = [the_round.leader(rng.choice((1, 1, 2)))] if liar_count and rng.random() < 0.8 else []
     others = [name for name in the_round.order if name not in early]
-    return early + rng.sample(others, wanted - len(early))
+    return early + rng.sample(others, liar_count - len(early))
 
 
 @dataclass
@@ -151,10 +151,10 @@ class Liars:
             return
         if known is None:
             self.world.happened["proposal against the rules"] += 1
-            faces = self.rng.choice((1, 1, 1, 2))
-            known = self.usurped[iteration] = [self._coup(liar, iteration) for _ in range(faces)]
-        for place, target in enumerate(self.world.honest):
-            shown = self.rng.choice(known) if self.rng.random() < 0.2 else known[place % len(known)]
+            variants = self.rng.choice((1, 1, 1, 2))
+            known = self.usurped[iteration] = [self._coup(liar, iteration) for _ in range(variants)]
+        for position, target in enumerate(self.world.honest):
+            shown = self.rng.choice(known) if self.rng.random() < 0.2 else known[position % len(known)]
             for message in shown:
                 self.world.carry(liar, target, message)
 

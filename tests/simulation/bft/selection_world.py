@@ -51,7 +51,7 @@ class SelectionWorld(World):
         self.replicas = {name: Rounds(self.keys.verify) for name in self.honest}
         self._applied = dict.fromkeys(self.honest, 0)
         # Each replica starts at or after the first reveal and catches up later.
-        first = next(place for place, command in enumerate(self.log) if isinstance(command, Show))
+        first = next(position for position, command in enumerate(self.log) if isinstance(command, Show))
         for name in self.honest:
             self._catch_up(name, self.rng.randint(first, len(self.log)))
             self.clock.call_later(self.rng.uniform(0.05, self.good_from), partial(self._catch_up, name))
@@ -67,9 +67,9 @@ class SelectionWorld(World):
 
     def _append(self, command: Command) -> bool:
         """Append a command unless the state machine rejects it; return whether it was accepted."""
-        answer, _ = self.leader_copy.apply(len(self.log) + 1, command)
-        if isinstance(answer, Refusal):
-            self.refused.append(f"{type(command).__name__}: {answer.rule}")
+        result, _ = self.leader_copy.apply(len(self.log) + 1, command)
+        if isinstance(result, Refusal):
+            self.refused.append(f"{type(command).__name__}: {result.rule}")
             return False
         self.log.append(command)
         return True
@@ -248,26 +248,26 @@ class SelectionWorld(World):
         """Return the guarantees that a decided value violates."""
         agreement = read(value)
         merged = self.state.merged
-        places = {one.digest: place for place, one in enumerate(merged)}
+        position_of = {one.digest: positions for positions, one in enumerate(merged)}
         wrong = []
         try:
             decided = next(one for one in self.outcomes.values() if isinstance(one, Decided) and one.value == value)
             for rounds in (self.leader_copy, *self.replicas.values()):
-                answer, _ = rounds.apply(10**6, Settle(self.round_id, value, decided.certificate))
-                if isinstance(answer, Refusal):
-                    return [f"the log refuses what was decided: {answer}"]
+                result, _ = rounds.apply(10**6, Settle(self.round_id, value, decided.certificate))
+                if isinstance(result, Refusal):
+                    return [f"the log refuses what was decided: {result}"]
             proof = self.state.proof()
             assert proof is not None
             chosen = check_proof(proof, self.keys.verify)
         except ValueError as error:
             return [f"the proof is invalid: {error}"]
         for one in chosen:
-            said = [scores[places[one.digest]] for scores in self.honest_scores.values()]
-            if not min(said) <= one.quality <= max(said):
-                wrong.append(f"a score of {one.quality} lies outside what honest validators gave: {said}")
+            honest_scores = [scores[position_of[one.digest]] for scores in self.honest_scores.values()]
+            if not min(honest_scores) <= one.quality <= max(honest_scores):
+                wrong.append(f"a score of {one.quality} lies outside what honest validators gave: {honest_scores}")
         counted = [tokens_of(one.demo) for one in chosen]
-        for place, tokens in enumerate(counted):
-            if any(similarity(tokens, other) >= self.rules.weights.near_duplicate for other in counted[:place]):
+        for position, tokens in enumerate(counted):
+            if any(similarity(tokens, other) >= self.rules.weights.near_duplicate for other in counted[:position]):
                 wrong.append("near-duplicates were both chosen")
         shares = share_of(self.rules.k, len({node for one in merged for node in one.proposers}), self.round.f)
         if sum(set(one.proposers) <= set(self.liars) for one in chosen) > len(self.liars) * shares:

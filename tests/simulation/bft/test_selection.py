@@ -33,15 +33,15 @@ def test_honest_validators_agree_and_scores_stay_in_the_honest_range(first: int)
 
 def test_seeds_cover_every_byzantine_style_and_rejection() -> None:
     styles, refused = Counter[str](), Counter[str]()
-    wanted = {"Submit: signature", "Show: reveal", "Commit: phase"}  # stolen, switched, late
+    expected = {"Submit: signature", "Show: reveal", "Commit: phase"}  # stolen, switched, late
     for seed in range(60):
-        if set(styles) >= set(STYLES) and wanted <= set(refused):
+        if set(styles) >= set(STYLES) and expected <= set(refused):
             break
         world = SelectionWorld(seed)  # the constructor builds the log
         styles.update(world.styles.values())
         refused.update(world.refused)
     assert set(styles) == set(STYLES)
-    assert wanted <= set(refused)
+    assert expected <= set(refused)
 
 
 # Mutations that the simulation must detect.
@@ -51,8 +51,8 @@ def _anything_goes(*_: object, **__: object) -> None:
     return None
 
 
-def _mean(given: Iterable[int], _f: int) -> int:
-    values = list(given)
+def _mean(samples: Iterable[int], _f: int) -> int:
+    values = list(samples)
     return sum(values) // len(values)
 
 
@@ -65,7 +65,7 @@ def _as_many_as_there_are(k: int, _proposers: int, _f: int) -> int:
     return k
 
 
-def _result_is_believed(value: bytes, *_: object) -> str | None:
+def _result_is_trusted(value: bytes, *_: object) -> str | None:
     try:
         agreement.read(value)
     except ValueError as error:
@@ -79,7 +79,7 @@ BROKEN: list[tuple[Any, str, Callable[..., Any]]] = [
     (scores, "trimmed_median", _mean),
     (choice, "choose", _both_of_a_kind),
     (choice, "share_of", _as_many_as_there_are),
-    (rounds, "agreement_error", _result_is_believed),
+    (rounds, "agreement_error", _result_is_trusted),
 ]
 
 

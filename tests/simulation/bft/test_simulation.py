@@ -33,16 +33,16 @@ def test_seeds_cover_every_fault_type() -> None:
         "forged vote", "forged certificate", "proposal against the rules", "equivocation proved",
         "hidden", "power loss", "yes-man",
     }  # fmt: skip
-    happened = Counter[str]()
+    events = Counter[str]()
     lost = 0
     for seed in range(50):
-        if lost and set(happened) >= every:
+        if lost and set(events) >= every:
             break
         world = run(seed)
-        happened.update(world.happened)
+        events.update(world.happened)
         lost += world.network.dropped
     assert lost
-    assert set(happened) == every
+    assert set(events) == every
 
 
 @pytest.mark.parametrize("seed", [3, 8])

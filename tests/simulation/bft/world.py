@@ -89,7 +89,7 @@ class World:
         self.seen_values: list[bytes] = [b"value of " + name.encode() for name in names]
         self.certificates: dict[tuple[int, int], set[bytes]] = {}
         self.whisper = whisper(self.honest, self.round.f, self.rng)
-        if self.whisper is not None and self.rng.random() < 0.7:  # or hardly anything gets said that can be hidden
+        if self.whisper is not None and self.rng.random() < 0.7:  # otherwise few messages could be hidden
             self.network.faults = Faults(delay_max=self.rng.choice((0.002, 0.02)))
         self.conspiracy = Liars(self)
         self.undecided = set(self.honest)

@@ -160,7 +160,7 @@ class _Node:
         for name, model in self.week.models.items():
             took_s, usd, failed = model.at(now_s)
             measured = {"took": took_s, "usd": usd, "failed": failed, "quality": model.quality}
-            facts |= {fact("best", name, what): value for what, value in measured.items()}
+            facts |= {fact("best", name, metric): value for metric, value in measured.items()}
             if name == self.model:
                 facts[spent("best")] = usd + took_s * SECOND_USD
         return facts

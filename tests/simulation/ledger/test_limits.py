@@ -54,7 +54,7 @@ def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch
     if mutant == "a short window":
         monkeypatch.setattr(ledger, "WINDOW_MS", 50_000)
     elif mutant == "the dead have spent nothing":
-        monkeypatch.setattr(ledger.Period, "held", lambda self: sum(purse.held for purse in self.purses.values()))
+        monkeypatch.setattr(ledger.Period, "held", lambda self: sum(lease.held for lease in self.purses.values()))
     elif mutant == "each goes by its own clock":
         set_by = BudgetCalendar.set
         monkeypatch.setattr(BudgetCalendar, "set", lambda self, now_s, clocks: set_by(self, now_s, clocks[:1]))
@@ -66,9 +66,9 @@ def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch
     assert any(outcome(seed) is not None for seed in seeds)
 
 
-def _keep_what_is_spent(self: Shares, share: AccountLeases, purse: BudgetLease) -> None:
-    purse.checkpointed = purse.spent + purse.reserved
-    self._checkpoints.keep(share.account, purse.period, purse.spent)
+def _keep_what_is_spent(self: Shares, share: AccountLeases, lease: BudgetLease) -> None:
+    lease.checkpointed = lease.spent + lease.reserved
+    self._checkpoints.keep(share.account, lease.period, lease.spent)
 
 
 def test_most_of_a_limit_is_usable_under_overload() -> None:

@@ -20,7 +20,7 @@ from meshnode.models.limits.shares import Shares
 ADVANCE_S = 0.1
 LONGEST_CALL_S = 10.0
 MIDNIGHT_S = 90.0
-BEGAN_S = 20_000 * DAY_S - MIDNIGHT_S  # since 1970
+START_S = 20_000 * DAY_S - MIDNIGHT_S  # since 1970
 WRONG_S = (-DAY_S, 0.0, DAY_S, 3 * DAY_S)
 
 
@@ -40,10 +40,10 @@ class Disk:
 
 
 class Node:
-    def __init__(self, world: World, name: str, life: int, disk: Disk | None = None) -> None:
+    def __init__(self, world: World, name: str, epoch: int, disk: Disk | None = None) -> None:
         self.world = world
         self.name = name
-        self.life = life
+        self.life = epoch
         self.skew = world.rng.uniform(-1e4, 1e4)
         self.rate = 1 + world.rng.uniform(-2e-4, 2e-4)
         self.cut_until = 0.0
@@ -52,7 +52,7 @@ class Node:
         self.wakes_s = math.inf
         self.disk = disk or Disk()
         if disk is None:
-            self.disk.life = life
+            self.disk.life = epoch
         self.shares = Shares(
             name,
             self.disk.life,
@@ -71,7 +71,7 @@ class Node:
 
     def date(self) -> float:
         """Return this node's wall-clock time."""
-        return BEGAN_S + self.world.now + self.world.wrong_s.get(self.name, 0.0)
+        return START_S + self.world.now + self.world.wrong_s.get(self.name, 0.0)
 
     def look(self) -> None:
         """Sample the peers' wall clocks."""
@@ -143,25 +143,25 @@ class Node:
         self.is_asking = True
         answered = [False]
 
-        def heard(answer: Taken | None) -> None:
+        def on_result(result: Taken | None) -> None:
             if answered[0] or self.is_dead:
                 return
             answered[0], self.is_asking = True, False
-            if answer is not None and take.wants and not answer.given:
+            if result is not None and take.wants and not result.given:
                 self.shares.overtake(*self.world.ledger.newest(self.name))
-                answer = None
-            freed, refused = self.shares.taken(self.clock(), answer)
+                result = None
+            freed, refused = self.shares.taken(self.clock(), result)
             self.go(freed)
             self.world.refused += len(refused)
             self.world.rejected_s |= dict.fromkeys(refused, self.world.now)
-            if answer is not None and (tickets := self.shares.turns.announcement()) is not None:
+            if result is not None and (tickets := self.shares.turns.announcement()) is not None:
                 for peer in self.world.nodes:
                     if peer.name != self.name and self.world.now >= peer.cut_until:
                         self.world.at(0.02, lambda to=peer: to.shares.turns.receive(to.clock(), self.name, tickets))
             self.wake()
 
-        self.world.propose(self, take, heard)
-        self.world.at(5.0, lambda: heard(None))
+        self.world.propose(self, take, on_result)
+        self.world.at(5.0, lambda: on_result(None))
 
 
 class World:
@@ -206,8 +206,8 @@ class World:
         if self.faults:
             self.at(1.0, self._inject_fault)
         while self._events and self._events[0][0] < until_s:
-            self.now, _, what = heapq.heappop(self._events)
-            what()  # type: ignore[operator]
+            self.now, _, action = heapq.heappop(self._events)
+            action()  # type: ignore[operator]
             assert self.broken_now() is None, self.broken_now()
 
     def _arrive(self, until_s: float, usual_s: float) -> None:
@@ -239,9 +239,9 @@ class World:
             self.advanced_ms = now_ms
             self.log_ms = max(self.log_ms, now_ms)
         self.writes += 1
-        answer = self.ledger.apply(self.log_ms, take)
+        result = self.ledger.apply(self.log_ms, take)
         if self.now >= node.cut_until and not (self.faults and self.rng.random() < 0.02):
-            self.at(self.rng.uniform(0.001, 0.02), lambda: heard(answer))  # type: ignore[operator]
+            self.at(self.rng.uniform(0.001, 0.02), lambda: heard(result))  # type: ignore[operator]
 
     def _lead(self, after_s: float = 0.0) -> None:
         self.leads_from = self.now + after_s
@@ -301,12 +301,12 @@ class World:
 
     def broken(self) -> str | None:
         """Return a violation of the per-minute or per-day limits, if any."""
-        for what, limit, used in (
+        for unit, limit, used in (
             ("requests", self.rules.requests, [(at, 1) for at, _ in self.began]),
             ("tokens", self.rules.tokens, self.began),
         ):
             if limit and (most := most_within(used)) > limit:
-                return f"{most} {what} within 60 s, of {limit}"
+                return f"{most} {unit} within 60 s, of {limit}"
         if self.rules.money and self.rules.per == "day":
             for day in (-1, 1):
                 spent = sum(cost for at, cost in self.paid if (at - MIDNIGHT_S) * day > 1.0)

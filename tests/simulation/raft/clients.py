@@ -48,14 +48,14 @@ class Client:
         if self.session is None:
             self._send(together=False)
             return
-        key, dice = self.rng.choice(KEYS), self.rng.random()
-        packs = dice < self.world.write_share and self.rng.random() < self.world.pack_share
+        key, roll = self.rng.choice(KEYS), self.rng.random()
+        packs = roll < self.world.write_share and self.rng.random() < self.world.pack_share
         self.packed = None
         if packs:
             self._pack(self.rng.randint(2, LIMIT_ANSWERS))
-        elif dice < self.world.write_share / 2:
+        elif roll < self.world.write_share / 2:
             self._begin(key, "write")
-        elif dice < self.world.write_share:
+        elif roll < self.world.write_share:
             self._begin(key, "cas")
         else:
             self._begin(key, "read")
@@ -157,9 +157,9 @@ class Client:
             assert isinstance(result, client_sessions.Opened)
             self.session = result.session
         else:
-            for sequence, answer in zip(sequences, _answers(sequences, result), strict=True):
+            for sequence, response in zip(sequences, _results(sequences, result), strict=True):
                 if sequence in self.outstanding:
-                    self._finish(sequence, answer)
+                    self._finish(sequence, response)
             if self.outstanding:  # the rest are in flight or sent next
                 if self.steps:
                     self._send(together=False)
@@ -185,7 +185,7 @@ def _command(key: str, operation: Operation) -> tuple[Any, ...]:
     return (kind, key, *arguments)
 
 
-def _answers(sequences: list[int], result: Any) -> list[Any]:
+def _results(sequences: list[int], result: Any) -> list[Any]:
     """Return each operation's outcome, as bytes if it was applied."""
     if isinstance(result, client_sessions.CommandOutcomes):
         return list(result.outcomes)

@@ -29,10 +29,10 @@ class Image:
     """The state that a node would recover if it crashed now and lost all unsynced writes."""
 
     def __init__(self, log: RecoveredLog, configurations: list[tuple[int, Configuration]], snapshot: Snapshot) -> None:
-        news = log.catch_up_batch(snapshot.index, snapshot.term) or Batch(None, None, [], None)
-        self.hard_state = HardState(*_fields(news.hard_state or log.hard_state))
+        batch = log.catch_up_batch(snapshot.index, snapshot.term) or Batch(None, None, [], None)
+        self.hard_state = HardState(*_fields(batch.hard_state or log.hard_state))
         self.snapshot = snapshot
-        self._entries = log.entries if news.begin_at is None else []
+        self._entries = log.entries if batch.begin_at is None else []
         self._first_index = log.first_index
         self.last_index, self.last_term = snapshot.index, snapshot.term
         if self._entries and self._entries[-1][0] > snapshot.index:
@@ -78,9 +78,9 @@ class Disk:
 
     def start(self) -> Stored:
         """Recover the stored state, as at node start-up."""
-        news = self._log.catch_up_batch(self.snapshot.index, self.snapshot.term)
-        if news is not None:
-            self._write(news)
+        batch = self._log.catch_up_batch(self.snapshot.index, self.snapshot.term)
+        if batch is not None:
+            self._write(batch)
         self._log.forget_up_to(self.snapshot.index)
         self._image = None
         self._power_up()
@@ -100,11 +100,11 @@ class Disk:
         if self._rng.random() < 0.3:
             self._log, self._configurations = RecoveredLog(), []
             self.snapshot, self.data = Snapshot(), b""
-        kept = self._log.entries[: self._rng.randrange(len(self._log.entries) + 1)]
-        next_index = kept[-1][0] + 1 if kept else self._log.first_index
-        term = max(self.snapshot.term, kept[-1][1] if kept else 0)
-        life = frames.HardState(term, None, 1 + self._rng.getrandbits(32))
-        self._write(Batch(next_index, None, [], life))
+        surviving = self._log.entries[: self._rng.randrange(len(self._log.entries) + 1)]
+        next_index = surviving[-1][0] + 1 if surviving else self._log.first_index
+        term = max(self.snapshot.term, surviving[-1][1] if surviving else 0)
+        hard_state = frames.HardState(term, None, 1 + self._rng.getrandbits(32))
+        self._write(Batch(next_index, None, [], hard_state))
 
     def slow(self, most: float) -> None:
         """Slow down log writes, snapshot writes or both."""
@@ -129,8 +129,8 @@ class Disk:
     def set_hard_state(self, term: int, vote: str | None, life: int) -> None:
         self._buffer.set_hard_state(frames.HardState(term, vote, life))
 
-    def call_when_synced(self, told: SyncCallback) -> None:
-        self._waiting.append(told)
+    def call_when_synced(self, callback: SyncCallback) -> None:
+        self._waiting.append(callback)
         if len(self._waiting) == 1:
             self._later(0, self._flush)
 
@@ -173,24 +173,24 @@ class Disk:
         else:
             receive()
 
-    def save(self, snapshot: Snapshot, data: bytes, told: SyncCallback) -> None:
+    def save(self, snapshot: Snapshot, data: bytes, callback: SyncCallback) -> None:
         """Save a locally taken snapshot."""
-        self._enqueue(lambda: self._keep(snapshot, data), told)
+        self._enqueue(lambda: self._keep(snapshot, data), callback)
 
-    def _adopt(self, snapshot: Snapshot, told: SyncCallback) -> None:
+    def _adopt(self, snapshot: Snapshot, callback: SyncCallback) -> None:
         def adopt() -> None:
             assert self._aside is not None
             assert self._aside[0] == snapshot, "it was received"
             self._keep(snapshot, bytes(self._aside[1]))
 
-        self._enqueue(adopt, told)
+        self._enqueue(adopt, callback)
 
     def _keep(self, snapshot: Snapshot, data: bytes) -> None:
         if snapshot.index > self.snapshot.index:
             self.snapshot, self.data, self._image = snapshot, data, None
 
-    def _enqueue(self, work: Callable[[], None], told: SyncCallback) -> None:
-        self._jobs.append((work, told))
+    def _enqueue(self, work: Callable[[], None], callback: SyncCallback) -> None:
+        self._jobs.append((work, callback))
         if len(self._jobs) == 1:
             self._next_job()
 

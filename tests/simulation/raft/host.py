@@ -36,7 +36,7 @@ Reply = Callable[[str, Any], None]
 """Called with "done" and an outcome, or with "retry" and the node to contact (or None), or with "unknown"."""
 
 
-class Answer:
+class ReplyCallback:
     """Reports a command's outcome to its client."""
 
     def __init__(self, host: Host, reply: Reply) -> None:
@@ -74,7 +74,7 @@ class Host:
         self.spreads = self.rng.random() < 0.5  # as our driver does; others leave it to the ticks
         self.start()
 
-    # -- life -----------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         self.epoch += 1
@@ -284,7 +284,7 @@ class Host:
 
     def propose(self, command: bytes, reply: Reply) -> None:
         """Commands that come close together are proposed together."""
-        self.waiting.append(ProposalBatch([command], Answer(self, reply)))
+        self.waiting.append(ProposalBatch([command], ReplyCallback(self, reply)))
         if len(self.waiting) == 1:
             self._at(0.0005, self._propose_waiting)
 

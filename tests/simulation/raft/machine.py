@@ -78,5 +78,5 @@ class Registers:
         commands = unpack_all(packed)
         if len(commands) != count:
             return None
-        answers = [self._run(index, command) for command in commands]
-        return answers if pack((False,)) in answers else pack_all([unpack(answer) for answer in answers])
+        results = [self._run(index, command) for command in commands]
+        return results if pack((False,)) in results else pack_all([unpack(result) for result in results])

@@ -53,9 +53,9 @@ class Nemesis:
         self._acts = acts
         self._weights = [rng.choice((0, 1, 1, 4)) for _ in acts]
         # Always include repairs, or the cluster would make no progress.
-        for mending in (self.restart, self.heal):
-            if mending in acts:
-                self._weights[acts.index(mending)] = rng.choice((2, 5))
+        for recovery in (self.restart, self.heal):
+            if recovery in acts:
+                self._weights[acts.index(recovery)] = rng.choice((2, 5))
         if world.lease_reads and self.cut_follower in acts:
             for act in (self.cut_follower, self.isolate_leader, self.heal):
                 self._weights[acts.index(act)] += rng.choice((0, 8))
@@ -127,12 +127,12 @@ class Nemesis:
         """In some runs, disrupt new leaders immediately, as in figure 8 of the Raft paper."""
         if not self._hunts_leaders or self.is_over:
             return
-        dice, epoch = self.rng.random(), host.epoch
-        if dice < 0.3:
+        roll, epoch = self.rng.random(), host.epoch
+        if roll < 0.3:
             self.world.clock.call_later(
                 self.rng.uniform(0.001, 0.02), lambda: self._hunt(host) if host.epoch == epoch else None
             )
-        elif dice < 0.8 and len(self.world.hosts) > 1:
+        elif roll < 0.8 and len(self.world.hosts) > 1:
             # Isolate it before its first entry replicates, and reconnect the previous leader.
             self.world.network.heal()
             self.world.network.partition({host.name}, self.world.hosts.keys() - {host.name})
@@ -149,11 +149,11 @@ class Nemesis:
     def lose_log(self) -> None:
         """Lose one node's log when that is survivable: with three or more voters, all recovered from earlier losses."""
         voters = self.world.truth.configurations[-1][1]
-        lives = {name: host.disk.image.hard_state.life for name, host in self.world.hosts.items()}
+        epochs = {name: host.disk.image.hard_state.life for name, host in self.world.hosts.items()}
         host = self._any()
         if self.world.membership_churns or len(voters.voters) < 3 or voters.outgoing:
             return
-        if all(voters.epoch_of[name] == lives[name] for name in voters.voters):
+        if all(voters.epoch_of[name] == epochs[name] for name in voters.voters):
             if host.is_up:
                 host.crash()
             host.disk.forget()

@@ -159,10 +159,10 @@ def count_who_lost_its_log(patch: Patch) -> None:
     """Count a node that lost its log as the same voter."""
     for module in (configuration, replication):
         patch.setattr(module, "voters_in", lambda nodes, _: [(node, 0) for node in nodes])
-    patch.setattr(node, "load", lambda name, settings, rng, stored: load(name, settings, rng, _in_no_life(stored)))
+    patch.setattr(node, "load", lambda name, settings, rng, stored: load(name, settings, rng, _without_epoch(stored)))
 
 
-def _in_no_life(stored: Stored) -> Stored:
+def _without_epoch(stored: Stored) -> Stored:
     return Stored(HardState(stored.hard_state.term, stored.hard_state.vote), stored.snapshot, stored.entries)
 
 
@@ -175,8 +175,8 @@ def take_the_term_from_the_log_alone(patch: Patch) -> None:
     real = recovery.RecoveredLog.catch_up_batch
 
     def behind(self: recovery.RecoveredLog, index: int, term: int | None) -> Batch | None:
-        news = real(self, index, term)
-        return None if news is None or news.begin_at is None else Batch(None, news.begin_at, [], None)
+        batch = real(self, index, term)
+        return None if batch is None or batch.begin_at is None else Batch(None, batch.begin_at, [], None)
 
     patch.setattr(recovery.RecoveredLog, "catch_up_batch", behind)
 

@@ -52,8 +52,8 @@ class Aim:
     hunts_leaders: bool | None = None
 
 
-def _aimed(wanted: T | None, drawn: T) -> T:
-    return drawn if wanted is None else wanted
+def _aimed(requested: T | None, drawn: T) -> T:
+    return drawn if requested is None else requested
 
 
 class World:
@@ -172,7 +172,7 @@ class World:
             return False
         configuration, index = leaders[0].core.configuration, leaders[0].core.state.log.last_index
         states = [self.hosts[node].core.state for node in configuration.members]
-        if any(self.hosts[node].core.state.life != life for node, life in configuration.epoch_of.items()):
+        if any(self.hosts[node].core.state.life != epoch for node, epoch in configuration.epoch_of.items()):
             return False  # a node that lost its log must regain its vote
         return not configuration.outgoing and all(
             state.applied_index == index and state.restoring is None for state in states

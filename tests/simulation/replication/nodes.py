@@ -38,9 +38,9 @@ class SimulatedStore:
         if not self.is_gone:
             self.commit_hint = hint
 
-    def write(self, persist: Persist, told: Callable[[Exception | None], None], /) -> None:
+    def write(self, persist: Persist, callback: Callable[[Exception | None], None], /) -> None:
         if not self.is_gone:
-            self._disk.order.persist(persist, told)
+            self._disk.order.persist(persist, callback)
 
     def expedite(self) -> None:
         pass
@@ -102,15 +102,15 @@ class Node:
     def refresh_members(self) -> None:
         """Update the membership view as gossip would."""
         now = asyncio.get_running_loop().time()
-        for name, home in self._nodes.homes.items():
-            if not home.incarnation:
+        for name, host in self._nodes.homes.items():
+            if not host.incarnation:
                 continue
             before = self._seen.get(name)
             if self._nodes.reach(self, name) is not None:
                 self._gone_since.pop(name, None)
-                after = home.member("alive", home.incarnation)
+                after = host.member("alive", host.incarnation)
             elif before is None or now - self._gone_since.setdefault(name, now) > DEAD_S:
-                after = home.member("dead", home.incarnation if before is None else before.incarnation)
+                after = host.member("dead", host.incarnation if before is None else before.incarnation)
             else:
                 continue
             if after != before:
@@ -146,8 +146,8 @@ class Node:
         if target is None:
             raise Unreachable(f"{peer} is not reached")
         caller = Caller(self.name, asyncio.get_running_loop().time() + timeout_s)
-        answer = target._responders[type(message)](message, caller)
-        return target, await answer if inspect.isawaitable(answer) else answer
+        response = target._responders[type(message)](message, caller)
+        return target, await response if inspect.isawaitable(response) else response
 
     async def _back_from(self, target: Node, timeout_s: float) -> None:
         """Simulate response latency; time out if the link has been cut."""
@@ -159,9 +159,9 @@ class Node:
     async def request(self, peer: str, message: Any, *, timeout_s: float = 30.0) -> Any:
         try:
             async with asyncio.timeout(timeout_s):
-                target, answer = await self._ask(peer, message, timeout_s)
+                target, response = await self._ask(peer, message, timeout_s)
                 await self._back_from(target, timeout_s)
-                return answer
+                return response
         except TimeoutError:
             raise MeshTimeout(f"no answer from {peer}") from None
 
@@ -222,24 +222,24 @@ class Nodes:
 
     @property
     def living(self) -> list[Node]:
-        return [home.node for home in self.homes.values() if home.node is not None]
+        return [host.node for host in self.homes.values() if host.node is not None]
 
     async def start(self, name: str, *, founder: bool = False) -> Node:
-        home = self.homes[name]
-        home.incarnation += 1
-        home.node = node = Node(self, name, home.incarnation)
+        host = self.homes[name]
+        host.incarnation += 1
+        host.node = node = Node(self, name, host.incarnation)
         node.refresh_members()
         await node.state.start("mesh", founder=founder)
         return node
 
     def crash(self, name: str, *, loses_log: bool = False) -> None:
-        home = self.homes[name]
-        node, home.node = home.node, None
-        if home.store is not None:
-            home.store.is_gone = True
-        home.disk.crash()
+        host = self.homes[name]
+        node, host.node = host.node, None
+        if host.store is not None:
+            host.store.is_gone = True
+        host.disk.crash()
         if loses_log:
-            home.disk.forget()
+            host.disk.forget()
         if node is not None:
             closing = asyncio.get_running_loop().create_task(node.state.close())
             self._closing.add(closing)

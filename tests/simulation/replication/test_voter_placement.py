@@ -34,8 +34,8 @@ class Site(World):
         count = 3 if seed % 3 == 2 else 1
         kinds = [*[SERVER] * count, LAPTOP, *self.rng.choices(UNSTEADY, k=3)]
         self.nodes = Nodes(self.rng, len(kinds))
-        for home, kind in zip(self.nodes.homes.values(), kinds, strict=True):
-            home.traits = kind
+        for host, kind in zip(self.nodes.homes.values(), kinds, strict=True):
+            host.traits = kind
         names = list(self.nodes.homes)
         self.servers, self.others = names[:count], names[count:]
 
@@ -62,11 +62,11 @@ class Site(World):
         return node
 
     async def settle(self) -> None:
-        def is_settled() -> bool:
+        def has_converged() -> bool:
             views = [node.state.status() for node in self.nodes.living]
             return all(list(view.voters) == self.servers and view.leader in self.servers for view in views)
 
-        await self.until(is_settled, "the servers, and only they, to vote")
+        await self.until(has_converged, "the servers, and only they, to vote")
         await asyncio.sleep(2)
 
     async def write(self, name: str, when: str) -> None:

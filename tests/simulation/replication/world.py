@@ -118,8 +118,8 @@ class World:
             progress = core.state.leadership.progress if core.state.leadership else {}
             if all(
                 voter == node.name
-                or (progress[voter].match_index >= core.commit_index and progress[voter].life == life)
-                for voter, life in core.configuration.epoch_of.items()
+                or (progress[voter].match_index >= core.commit_index and progress[voter].life == epoch)
+                for voter, epoch in core.configuration.epoch_of.items()
             ):
                 return True
         return False

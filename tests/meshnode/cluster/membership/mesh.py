@@ -135,19 +135,19 @@ class Mesh:
             if peer.running
         )
 
-    def _request(self, asker: Peer, target: str, message: Request[R], timeout_s: float) -> Awaitable[R]:
-        return asyncio.wait_for(self._carry(asker, target, message), timeout_s)
+    def _request(self, caller: Peer, target: str, message: Request[R], timeout_s: float) -> Awaitable[R]:
+        return asyncio.wait_for(self._carry(caller, target, message), timeout_s)
 
-    async def _carry(self, asker: Peer, target: str, message: Request[Any]) -> Any:
+    async def _carry(self, caller: Peer, target: str, message: Request[Any]) -> Any:
         await asyncio.sleep(0)
-        member = asker.introduced.get(target)
+        member = caller.introduced.get(target)
         if member is None:
-            raise Unreachable(f"{target} was not introduced to {asker.name}")
-        answering = next((p for p in self.peers if p.running and p.node_id == target), None)
-        if answering is None or self.tcp_blocked:
+            raise Unreachable(f"{target} was not introduced to {caller.name}")
+        responder = next((p for p in self.peers if p.running and p.node_id == target), None)
+        if responder is None or self.tcp_blocked:
             raise MeshTimeout(f"{member.name} does not answer")
         encoded = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message))
-        answer = answering.membership.responders()[type(message)](
-            encoded, Caller(asker.node_id, asyncio.get_running_loop().time() + 10)
+        response = responder.membership.responders()[type(message)](
+            encoded, Caller(caller.node_id, asyncio.get_running_loop().time() + 10)
         )
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(answer), type=type(message).reply)
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(response), type=type(message).reply)

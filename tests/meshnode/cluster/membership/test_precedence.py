@@ -19,7 +19,7 @@ from tests.simulation.membership import make_record
 
 ME, OTHER = make_record("me"), make_record("other")
 STATES: tuple[MemberState, ...] = ("alive", "suspect", "dead", "left")
-Belief = tuple[int, MemberState]
+MemberView = tuple[int, MemberState]
 
 Rule = Callable[[int, MemberState, int, MemberState], bool]
 
@@ -27,8 +27,8 @@ Rule = Callable[[int, MemberState, int, MemberState], bool]
 def is_a_merge(rule: Rule) -> bool:
     """Whether keeping the superseding claim is commutative, associative and idempotent; tries all small cases."""
 
-    def merge(known: Belief, heard: Belief) -> Belief:
-        return heard if rule(*heard, *known) else known
+    def merge(known: MemberView, incoming: MemberView) -> MemberView:
+        return incoming if rule(*incoming, *known) else known
 
     every = list(product(range(3), STATES))
     return (
@@ -81,7 +81,7 @@ def test_a_broken_rule_of_precedence_is_caught(name: str) -> None:
         ((2, "alive"), (1, "left"), True),  # it came back
     ],
 )
-def test_precedence_matches_the_swim_paper(heard: Belief, known: Belief, wins: bool) -> None:
+def test_precedence_matches_the_swim_paper(heard: MemberView, known: MemberView, wins: bool) -> None:
     assert supersedes(*heard, *known) is wins
 
 
@@ -96,9 +96,9 @@ def claims() -> st.SearchStrategy[Update]:
     )
 
 
-def state_after(said: list[Update]) -> tuple[int, MemberState, object]:
+def state_after(updates: list[Update]) -> tuple[int, MemberState, object]:
     swim = Swim(ME, LAN, random.Random(1))
-    for claim in [Alive(OTHER), *said]:
+    for claim in [Alive(OTHER), *updates]:
         swim._view.learn(encode(claim))
     member = swim.member(OTHER.node_id)
     assert member is not None

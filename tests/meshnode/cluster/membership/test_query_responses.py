@@ -28,8 +28,8 @@ def test_response_is_sent_once_the_requester_is_known(before: list[Claim]) -> No
     query = UserEvent(A.node_id, 1, "where", b"", asks=True)
     assert not sent(swim.answer(query, b"here"), QueryResponse)
     here = msgspec.structs.replace(A, address="elsewhere:7700", incarnation=A.incarnation + 1)
-    answers = sent([*deliver(swim, Alive(here)), *run(swim, 10)], QueryResponse)
-    assert answers == 2 * [Send(here.address, QueryResponse(1, ME.node_id, b"here"), A.node_id)]
+    responses = sent([*deliver(swim, Alive(here)), *run(swim, 10)], QueryResponse)
+    assert responses == 2 * [Send(here.address, QueryResponse(1, ME.node_id, b"here"), A.node_id)]
 
 
 def test_buffered_responses_are_bounded_and_expire() -> None:
@@ -46,8 +46,8 @@ def test_requester_gossips_its_record_before_the_query() -> None:
     swim = swim_with(A)
     swim.broadcast_event("where", b"", asks=True)
     (send,) = sent(run(swim, 2), Gossip)
-    said = [decode_update(update) for update in send.message.updates]  # type: ignore[union-attr]  # all are Gossip
-    assert said.index(Alive(swim.me)) < next(at for at, one in enumerate(said) if isinstance(one, UserEvent))
+    updates = [decode_update(update) for update in send.message.updates]  # type: ignore[union-attr]  # all are Gossip
+    assert updates.index(Alive(swim.me)) < next(at for at, one in enumerate(updates) if isinstance(one, UserEvent))
 
 
 def test_query_during_a_leave_keeps_the_left_claim() -> None:

@@ -36,10 +36,10 @@ def pings(effects: list[Effect]) -> list[Ping]:
 
 
 def test_large_mesh_reprobes_before_suspecting() -> None:
-    doubts = reprobes_before_suspicion(LAN, len(MANY) + 1)
-    assert doubts == 3
+    reprobes = reprobes_before_suspicion(LAN, len(MANY) + 1)
+    assert reprobes == 3
     assert reprobes_before_suspicion(LAN, len(FEW) + 1) == 0
-    for others, rounds in ((MANY, 1 + doubts), (FEW, 1)):
+    for others, rounds in ((MANY, 1 + reprobes), (FEW, 1)):
         swim = knowing(others)
         silent = others[0]
         probes = pings(swim.probe_on_hint(silent.node_id))
@@ -65,6 +65,6 @@ def test_joiner_delays_probing_until_the_first_exchange() -> None:
     swim, seed = knowing([]), knowing(MANY)
     swim.meet(seed.alive(seed.me.node_id))
     assert not pings(swim.tick(5 * INTERVAL))
-    answer, _ = seed.answer_exchange(swim.offer())
-    swim.finish_exchange(seed.me.node_id, answer)
+    response, _ = seed.answer_exchange(swim.offer())
+    swim.finish_exchange(seed.me.node_id, response)
     assert pings(swim.tick(5 * INTERVAL))

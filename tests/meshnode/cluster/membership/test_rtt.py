@@ -7,9 +7,9 @@ import pytest
 from meshnode.cluster.membership.rtt import RoundTrips
 
 
-def measured(*took_s: float) -> float | None:
+def measured(*samples_s: float) -> float | None:
     trips, now = RoundTrips(1.0), 0.0
-    for number, seconds in enumerate(took_s):
+    for number, seconds in enumerate(samples_s):
         trips.sent(number, "b", now)
         now += seconds
         trips.answered(number, "b", now)

@@ -60,9 +60,9 @@ async def test_exchange_survives_a_concurrent_failed_join() -> None:
         service = (await mesh.start("b", seed)).membership
         before = set(service._in_flight)
         service._start_request(seed.node_id, service._swim.offer())
-        (asked,) = service._in_flight - before
+        (request,) = service._in_flight - before
         mesh_id, service.mesh_id = service.mesh_id, None  # the state after a failed join
-        await asked
+        await request
         service.mesh_id = mesh_id
 
 
@@ -148,11 +148,11 @@ async def test_seed_rejects_a_node_from_another_mesh() -> None:
         with open_socket("127.0.0.1", 0) as stranger:
             host, _, port = seed.address.rpartition(":")
             stranger.sendto(request, (host, int(port)))
-            answer = await asyncio.get_running_loop().sock_recv(stranger, 2000)
-        refusal = decode_datagram(PlainEnvelope().open(answer, None)[0])
-        assert isinstance(refusal, JoinRejection)
-        assert not refusal.retry
-        assert "1" * 32 in refusal.reason
+            response = await asyncio.get_running_loop().sock_recv(stranger, 2000)
+        rejection = decode_datagram(PlainEnvelope().open(response, None)[0])
+        assert isinstance(rejection, JoinRejection)
+        assert not rejection.retry
+        assert "1" * 32 in rejection.reason
 
 
 async def test_state_exchange_rejects_other_meshes_and_impersonation() -> None:
@@ -184,10 +184,10 @@ async def test_datagrams_of_another_mesh_are_ignored_and_counted() -> None:
 @pytest.mark.parametrize("ahead_s", [30, -30])
 async def test_node_with_clock_skew_joins_and_gossips_immediately(ahead_s: int) -> None:
     ring = KeyRing(KeyFile((make_key(),)))
-    began = now_ms()
+    started = now_ms()
 
     def sealed(node_id: str, offset_s: int, older_s: int = 0) -> SealedEnvelope:
-        starts = iter([began - older_s * 1000])
+        starts = iter([started - older_s * 1000])
         return SealedEnvelope(ring, node_id, clock=lambda: next(starts, now_ms()) + offset_s * 1000)
 
     async with Mesh() as mesh:
@@ -346,9 +346,9 @@ async def test_the_answer_to_a_join_is_not_longer_than_the_request() -> None:
         with open_socket("127.0.0.1", 0) as stranger:
             host, _, port = seed.address.rpartition(":")
             stranger.sendto(request, (host, int(port)))
-            answer = await asyncio.get_running_loop().sock_recv(stranger, 2000)
-        assert isinstance(decode_datagram(PlainEnvelope().open(answer, None)[0]), JoinResponse)
-        assert len(answer) <= len(request)
+            response = await asyncio.get_running_loop().sock_recv(stranger, 2000)
+        assert isinstance(decode_datagram(PlainEnvelope().open(response, None)[0]), JoinResponse)
+        assert len(response) <= len(request)
 
 
 def test_bind_errors_are_reported() -> None:
@@ -373,12 +373,12 @@ async def test_changes_are_published_in_order() -> None:
 
 
 async def test_round_trips_of_probes_are_measured() -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         other = await mesh.start("b", seed)
         await until(lambda: other.node_id in seed.membership.round_trips())
-        assert 0 < seed.membership.round_trips()[other.node_id] < time.monotonic() - began + 0.001
+        assert 0 < seed.membership.round_trips()[other.node_id] < time.monotonic() - started + 0.001
 
 
 def test_a_record_is_refused_above_its_cap() -> None:

@@ -45,7 +45,7 @@ from tests.meshnode.cluster.membership.steps import ME, A, B, C, changes, delive
 from tests.simulation.membership import make_record
 
 
-def answered(swim: Swim, ping: Send) -> list[Effect]:
+def acknowledge(swim: Swim, ping: Send) -> list[Effect]:
     message = ping.message
     assert isinstance(message, Ping)
     return swim.step(Ack(message.sequence, message.target, 1000, (0, 0, 0)), ping.address)
@@ -106,7 +106,7 @@ def test_silent_member_is_probed_indirectly_then_suspected_then_dead() -> None:
     while state(swim, B) != "dead":
         for effect in (tick := swim.tick()):
             if isinstance(effect, Send) and isinstance(effect.message, Ping) and effect.address != B.address:
-                answered(swim, effect)
+                acknowledge(swim, effect)
             if isinstance(effect, Send) and isinstance(effect.message, PingRequest):
                 swim.step(Nack(effect.message.sequence, effect.peer), effect.address)
         effects += tick
@@ -135,7 +135,7 @@ def test_successful_probe_improves_local_health() -> None:
     swim = swim_with(A)
     swim.health.record_failure(3)
     (ping,) = sent(swim.probe_on_hint(A.node_id), Ping)
-    answered(swim, ping)
+    acknowledge(swim, ping)
     assert swim.health.score == 2
 
 
@@ -186,7 +186,7 @@ def test_indirect_ping_and_its_ack_are_relayed() -> None:
     swim = swim_with(A, B)
     request = PingRequest(77, B.node_id, B.address, A.node_id)
     (ping,) = sent(swim.step(request, A.address), Ping)
-    (back,) = sent(answered(swim, ping), Ack)
+    (back,) = sent(acknowledge(swim, ping), Ack)
     assert (back.address, back.message.sequence, back.message.source) == (A.address, 77, B.node_id)  # type: ignore[union-attr]  # it is an Ack
 
 
@@ -226,11 +226,11 @@ def test_leaving_node_announces_it_and_stops_refuting() -> None:
 def test_leave_completes_once_all_peers_ack() -> None:
     swim = swim_with(A, B)
     first, second = sent(swim.leave(), Ping)
-    answered(swim, first)
+    acknowledge(swim, first)
     assert not swim.leave_complete
     again = sent(run(swim, LAN.probe_timeout_ticks), Ping)
     assert [ping.address for ping in again] == [second.address]
-    answered(swim, again[0])
+    acknowledge(swim, again[0])
     assert swim.leave_complete
 
 
@@ -238,16 +238,16 @@ def test_leave_from_a_large_mesh_completes_after_three_acks() -> None:
     swim = swim_with(*(make_record(f"m{at}") for at in range(20)))
     goodbyes = sent(swim.leave(), Ping)
     for goodbye in goodbyes[:2]:
-        answered(swim, goodbye)
+        acknowledge(swim, goodbye)
     assert not swim.leave_complete
-    answered(swim, goodbyes[2])
+    acknowledge(swim, goodbyes[2])
     assert swim.leave_complete
 
 
 def test_leave_waits_for_pending_user_events() -> None:
     swim = swim_with(A)
     swim.broadcast_event("news", b"")
-    answered(swim, *sent(swim.leave(), Ping))
+    acknowledge(swim, *sent(swim.leave(), Ping))
     assert not swim.leave_complete
     run(swim, 100)
     assert swim.leave_complete
@@ -301,24 +301,24 @@ def test_expired_client_is_not_reintroduced_by_a_peer(age_s: int, believed: str 
 
 
 def test_dead_claim_in_an_exchange_becomes_a_suspicion() -> None:
-    giver, taker = swim_with(A, B), swim_with(A, B)
-    deliver(giver, Dead(B.node_id, B.incarnation, A.node_id))
-    answer, _ = giver.answer_exchange(taker.offer())
-    taker.finish_exchange(A.node_id, answer)
-    assert state(taker, B) == "suspect"
+    responder, initiator = swim_with(A, B), swim_with(A, B)
+    deliver(responder, Dead(B.node_id, B.incarnation, A.node_id))
+    response, _ = responder.answer_exchange(initiator.offer())
+    initiator.finish_exchange(A.node_id, response)
+    assert state(initiator, B) == "suspect"
 
 
 def test_an_exchange_of_equal_tables_carries_no_members() -> None:
     one, other = swim_with(A, B, C), swim_with(C, B, A)
-    answer, _ = one.answer_exchange(other.offer())
-    assert not answer.entries
+    response, _ = one.answer_exchange(other.offer())
+    assert not response.entries
 
 
 def test_an_exchange_makes_both_tables_equal() -> None:
     one, other = swim_with(A, B), Swim(make_record("you"), LAN, random.Random(2))
     deliver(other, Alive(C))
-    answer, _ = one.answer_exchange(other.offer())
-    for effect in other.finish_exchange(ME.node_id, answer):
+    response, _ = one.answer_exchange(other.offer())
+    for effect in other.finish_exchange(ME.node_id, response):
         if isinstance(effect, SendReliable) and isinstance(effect.message, Exchange):
             one.answer_exchange(effect.message)
     assert [m.name for m in one.members()] == [m.name for m in other.members()] == ["a", "b", "c", "me", "you"]
@@ -364,8 +364,8 @@ class OnlyA(UnsignedAuthority):
     """An authority that trusts only A."""
 
     def is_authentic(self, claim: Claim) -> bool:
-        said_by = claim.record.node_id if isinstance(claim, Alive) else getattr(claim, "accuser", claim.node_id)
-        return said_by == A.node_id
+        author = claim.record.node_id if isinstance(claim, Alive) else getattr(claim, "accuser", claim.node_id)
+        return author == A.node_id
 
 
 def test_unverified_claims_are_not_applied_or_gossiped() -> None:
@@ -409,12 +409,12 @@ def test_each_update_is_sent_as_often_as_the_limit_says(limit: int, count: int) 
     queue = BroadcastQueue()
     for at in range(count):
         queue.put(at, at.to_bytes(4, "big"))
-    given_out: list[bytes] = []
+    taken: list[bytes] = []
     while len(queue):
-        before = len(given_out)
-        queue.take(50, limit, given_out)
-        assert len(set(given_out[before:])) == len(given_out) - before, "twice in one datagram"
-    assert sorted(given_out) == sorted(at.to_bytes(4, "big") for at in range(count) for _ in range(limit))
+        before = len(taken)
+        queue.take(50, limit, taken)
+        assert len(set(taken[before:])) == len(taken) - before, "twice in one datagram"
+    assert sorted(taken) == sorted(at.to_bytes(4, "big") for at in range(count) for _ in range(limit))
 
 
 def test_received_duplicates_reduce_retransmissions() -> None:
@@ -424,10 +424,10 @@ def test_received_duplicates_reduce_retransmissions() -> None:
     for _ in range(3):
         queue.count_duplicate(b"news of a", 4)
         queue.count_duplicate(b"older news", 4)
-    given_out: list[bytes] = []
+    taken: list[bytes] = []
     while len(queue):
-        queue.take(50, 4, given_out)
-    assert Counter(given_out) == {b"news of a": 1, b"news of b": 4}
+        queue.take(50, 4, taken)
+    assert Counter(taken) == {b"news of a": 1, b"news of b": 4}
 
 
 @pytest.mark.parametrize("size", [200, 600])
@@ -486,7 +486,7 @@ def test_core_is_deterministic_given_ticks_and_seed() -> None:
 
 @pytest.mark.parametrize("answers", [True, False])
 def test_skipping_idle_ticks_preserves_behaviour(answers: bool) -> None:
-    def life(*, resting: bool) -> tuple[list[tuple[int, Effect]], int]:
+    def simulate(*, resting: bool) -> tuple[list[tuple[int, Effect]], int]:
         swim, now, wakes = swim_with(*(make_record(f"n{i}") for i in range(20))), 0, 0
         done: list[tuple[int, Effect]] = []
         while now < 1200:
@@ -495,11 +495,11 @@ def test_skipping_idle_ticks_preserves_behaviour(answers: bool) -> None:
             for effect in swim.tick(ticks):
                 done.append((now, effect))
                 if answers and isinstance(effect, Send) and isinstance(effect.message, Ping):
-                    assert not answered(swim, effect)
+                    assert not acknowledge(swim, effect)
         return [(at, effect) for at, effect in done if at < 1200], wakes
 
-    steady, _ = life(resting=False)
-    calm, wakes = life(resting=True)
-    assert calm == steady
+    steady, _ = simulate(resting=False)
+    idle, wakes = simulate(resting=True)
+    assert idle == steady
     if answers:
         assert wakes <= 1200 / LAN.probe_interval_ticks + 60

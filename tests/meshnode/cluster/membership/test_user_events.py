@@ -44,8 +44,8 @@ async def test_a_query_gathers_an_answer_from_every_member() -> None:
                 "where",
                 lambda _, payload, peer=peer: payload + peer.name.encode(),  # type: ignore[misc]
             )
-        answers = await seed.membership.events.query("where", b"at ", timeout_s=60)
-        assert answers == {peer.node_id: f"at {peer.name}".encode() for peer in mesh.peers}
+        responses = await seed.membership.events.query("where", b"at ", timeout_s=60)
+        assert responses == {peer.node_id: f"at {peer.name}".encode() for peer in mesh.peers}
 
 
 async def test_first_query_of_a_new_member_gets_all_responses() -> None:
@@ -80,11 +80,11 @@ async def test_query_does_not_wait_for_members_without_a_result() -> None:
     async def fails_later(source: str, payload: bytes) -> bytes:
         raise RuntimeError("a user's mistake")
 
-    answerers = {"b": lambda *_: b"1", "c": lambda *_: None, "d": fails, "e": fails_later, "f": lambda *_: bytes(1001)}
+    responders = {"b": lambda *_: b"1", "c": lambda *_: None, "d": fails, "e": fails_later, "f": lambda *_: bytes(1001)}
     async with Mesh() as mesh:
         seed = await mesh.start("a")  # has no handler for the query
-        for name, answerer in answerers.items():
-            (await mesh.start(name, seed)).membership.events.on_query("load", answerer)
+        for name, responder in responders.items():
+            (await mesh.start(name, seed)).membership.events.on_query("load", responder)
         await until(mesh.converged)
         found = await asyncio.wait_for(seed.membership.events.query("load", timeout_s=3600), 60)
         assert found == {peer.node_id: b"1" for peer in mesh.peers if peer.name == "b"}
@@ -119,16 +119,16 @@ async def test_events_above_their_caps_are_refused_and_the_cap_named() -> None:
 
 
 async def test_a_node_whose_seeds_are_gone_rejoins_from_its_peers_file(tmp_path: Path) -> None:
-    kept = tmp_path / "peers.json"
+    peers_file = tmp_path / "peers.json"
     async with Mesh() as mesh:
         seed = await mesh.start("seed")
         other = await mesh.start("other", seed)
-        before = await mesh.start("me", seed, node_id="e" * 32, peers_file=kept)
+        before = await mesh.start("me", seed, node_id="e" * 32, peers_file=peers_file)
         mesh_id = before.membership.mesh_id
         await until(mesh.converged)
         await mesh.kill(before)
         await mesh.kill(seed)
-        after = await mesh.start("me", seed.address, node_id="e" * 32, mesh_id=mesh_id, peers_file=kept)
+        after = await mesh.start("me", seed.address, node_id="e" * 32, mesh_id=mesh_id, peers_file=peers_file)
         await until(lambda: after.state_of("other") == "alive" and other.state_of("me") == "alive")
 
 
@@ -140,16 +140,16 @@ async def test_a_founder_stores_its_first_peer_before_the_join_completes(tmp_pat
 
 
 async def test_a_node_that_restarts_before_its_peers_finds_them_when_they_come_back(tmp_path: Path) -> None:
-    kept = tmp_path / "peers.json"
+    peers_file = tmp_path / "peers.json"
     async with Mesh() as mesh:
         port = free_base()
         other = await mesh.start("other", node_id="f" * 32, port=port)
-        before = await mesh.start("me", other, node_id="e" * 32, peers_file=kept)
+        before = await mesh.start("me", other, node_id="e" * 32, peers_file=peers_file)
         mesh_id = before.membership.mesh_id
         await until(mesh.converged)
         await mesh.kill(before)
         await mesh.kill(other)
-        after = await mesh.start("me", node_id="e" * 32, mesh_id=mesh_id, peers_file=kept, timeout_s=0.3)
+        after = await mesh.start("me", node_id="e" * 32, mesh_id=mesh_id, peers_file=peers_file, timeout_s=0.3)
         assert after.states() == {"me": "alive", "other": "dead"}
         # It has no peers file and no seed: only the first node's retries can bring them together.
         await mesh.start("other", node_id="f" * 32, mesh_id=mesh_id, port=port)
@@ -158,10 +158,10 @@ async def test_a_node_that_restarts_before_its_peers_finds_them_when_they_come_b
 
 @pytest.mark.parametrize("content", [b'{"mesh_id": "', b'{"mesh_id": "\xff", "peers": []}'])
 async def test_corrupt_peers_file_is_ignored(tmp_path: Path, content: bytes) -> None:
-    kept = tmp_path / "peers.json"
-    kept.write_bytes(content)
+    peers_file = tmp_path / "peers.json"
+    peers_file.write_bytes(content)
     async with Mesh() as mesh:
-        peer = await mesh.start("a", mesh_id="1" * 32, peers_file=kept)
+        peer = await mesh.start("a", mesh_id="1" * 32, peers_file=peers_file)
         assert peer.states() == {"a": "alive"}
 
 

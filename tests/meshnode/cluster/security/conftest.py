@@ -37,7 +37,7 @@ class Nodes:
         async def echo(args: Any, _context: Any) -> Any:
             return args
 
-        given: dict[str, Any] = {
+        options: dict[str, Any] = {
             "name": name,
             "port": 0,
             "workers": 0,
@@ -49,7 +49,7 @@ class Nodes:
             "seeds": tuple(seed if isinstance(seed, str) else seed.ready["gossip"] for seed in seeds),
             **settings,
         }
-        node = Node(Config(**given), app=app)
+        node = Node(Config(**options), app=app)
         await node.start()
         self._started.append(node)
         return node

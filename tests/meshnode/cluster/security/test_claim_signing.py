@@ -107,12 +107,12 @@ def test_impersonated_claim_is_rejected_and_not_gossiped() -> None:
 @pytest.mark.parametrize("field", ["name", "address", "key", "tags", "incarnation", "admission", "http", "role"])
 def test_tampering_with_any_record_field_is_detected(field: str) -> None:
     a, b = Someone("a"), Someone("b")
-    said = b.alive(5)
+    claim = b.alive(5)
     other = {"tags": {"gpu": "yes"}, "incarnation": 6, "key": bytes(32), "admission": b"", "role": "client"}
-    changed = msgspec.structs.replace(said.record, **{field: other.get(field, "changed:1")})
+    changed = msgspec.structs.replace(claim.record, **{field: other.get(field, "changed:1")})
     a.hears(Alive(changed))
     assert a.believes(b) is None
-    a.hears(said)
+    a.hears(claim)
     assert a.believes(b) == "alive"
 
 
@@ -147,7 +147,7 @@ def test_removing_a_key_evicts_members_without_another() -> None:
     a.hears(b.alive(), c.alive())
     a.ring.replace(KeyFile((new,)))
     known = {someone: a.swim.record(someone.node_id) for someone in (b, c)}
-    assert not a.authority.belongs(known[b])  # type: ignore[arg-type]  # it was heard above
+    assert not a.authority.belongs(known[b])  # type: ignore[arg-type]  # received above
     assert a.authority.belongs(known[c])  # type: ignore[arg-type]
     b.ring.replace(KeyFile((new,)))
     a.hears(b.alive(2))
@@ -179,10 +179,10 @@ def test_certificate_mode_admits_only_certified_nodes() -> None:
 def test_certificate_expires() -> None:
     ca = new_authority()
     a, b = Someone("a", ca=ca), Someone("b", ca=ca)
-    said = b.alive()
-    assert a.authority.is_authentic(said)
+    claim = b.alive()
+    assert a.authority.is_authentic(claim)
     a.authority._clock = lambda: NOW + 101
-    assert not a.authority.is_authentic(said)
+    assert not a.authority.is_authentic(claim)
 
 
 def test_revocation_is_permanent_and_reaches_later_joiners() -> None:
@@ -196,8 +196,8 @@ def test_revocation_is_permanent_and_reaches_later_joiners() -> None:
     a.hears(b.alive(10))
     assert a.believes(b) == "left"
     assert not a.authority.belongs(b.alive(11).record)
-    answer, _ = a.swim.answer_exchange(late.swim.offer())
-    late.swim.finish_exchange(a.node_id, answer)
+    response, _ = a.swim.answer_exchange(late.swim.offer())
+    late.swim.finish_exchange(a.node_id, response)
     assert late.believes(b) == "left"
     late.hears(b.alive(12))
     assert late.believes(b) == "left"

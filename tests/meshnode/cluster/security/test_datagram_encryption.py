@@ -215,16 +215,16 @@ def test_keys_are_rotated_without_a_datagram_lost() -> None:
     rings = {node: KeyRing(KeyFile((old,))) for node in (A, B)}
     a, b = (SealedEnvelope(rings[node], node, clock=Clock()) for node in (A, B))
 
-    def talks() -> None:
+    def exchange() -> None:
         assert b.open(a.seal(b"x", MESH, B), MESH)[0] == b"x"
         assert a.open(b.seal(b"y", MESH, A), MESH)[0] == b"y"
 
-    talks()
+    exchange()
     recorded = a.seal(b"recorded", MESH, B)
     for step in (KeyFile((old, new)), KeyFile((new, old)), KeyFile((new,))):
         for ring in rings.values():
             ring.replace(step)
-            talks()
+            exchange()
     assert reason(b, recorded) == "other_key"
 
 
@@ -252,11 +252,11 @@ def test_a_window_agrees_with_a_set(sequences: list[int]) -> None:
 
 
 def test_evicted_epoch_cannot_be_replayed() -> None:
-    lives: SenderEpochs[None] = SenderEpochs(1_000_000, most=2)
+    epochs: SenderEpochs[None] = SenderEpochs(1_000_000, most=2)
     for n in range(3):
         window = ReplayWindow()
         window.mark_seen(1, 1_000_010 + n)
-        lives.store(os.urandom(10), window, None)
-    assert len(lives) == 2
-    assert not lives.timely(1_000_010, 1_000_100)
-    assert lives.timely(1_000_011, 1_000_100)
+        epochs.store(os.urandom(10), window, None)
+    assert len(epochs) == 2
+    assert not epochs.timely(1_000_010, 1_000_100)
+    assert epochs.timely(1_000_011, 1_000_100)

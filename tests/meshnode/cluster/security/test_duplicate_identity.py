@@ -43,9 +43,9 @@ async def test_one_of_two_concurrent_duplicates_is_rejected(nodes: Nodes, keyed:
         running.remove(ends[ended])
         await ends[ended].stop()  # peers keep its record until it is stopped
     (stays,) = running
-    told = str(refused[0])
-    assert f"identity {node_id} already runs as {stays.name!r} at {stays.ready['gossip']}" in told
-    assert "start it with an empty data directory" in told
+    message = str(refused[0])
+    assert f"identity {node_id} already runs as {stays.name!r} at {stays.ready['gossip']}" in message
+    assert "start it with an empty data directory" in message
     everybody = {"seed": "alive", "other": "alive", stays.name: "alive"}
     await until(lambda: all(states(node) == everybody for node in (*seeds, stays)))
     assert await call(seeds[0], node_id) == 1

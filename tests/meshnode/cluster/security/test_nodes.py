@@ -61,7 +61,7 @@ def record_datagrams(node: Node) -> list[bytes]:
     return recorded
 
 
-def answers(port: socket.socket) -> list[bytes]:
+def responses(port: socket.socket) -> list[bytes]:
     port.setblocking(False)
     found = []
     while True:
@@ -122,7 +122,7 @@ async def test_outsiders_get_no_gossip_response(nodes: Nodes) -> None:
         for datagram in junk:
             stranger.sendto(datagram, address(a))
         await until(lambda: dropped(a) == len(junk))
-        assert answers(stranger) == []
+        assert responses(stranger) == []
     assert statistics(a).get("sent", 0) == sent_before
     assert states(a) == {"a": "alive"}
 
@@ -176,13 +176,13 @@ async def test_replayed_packets_have_no_effect(nodes: Nodes, tmp_path: Path) -> 
             before = {**statistics(node)}
             for packet in packets:
                 port.sendto(packet, address(node))
-            why = {"a": "dropped_replayed", "other": "dropped_other_key"}.get(node.name, "dropped_forged")
+            reason = {"a": "dropped_replayed", "other": "dropped_other_key"}.get(node.name, "dropped_forged")
             joins = sum(packet[2] == 3 for packet in packets)
-            least = before.get(why, 0) + len(packets) - (joins if node is same_key else 0)
-            await until(lambda node=node, why=why, least=least: statistics(node).get(why, 0) >= least)  # type: ignore[misc]
+            least = before.get(reason, 0) + len(packets) - (joins if node is same_key else 0)
+            await until(lambda node=node, reason=reason, least=least: statistics(node).get(reason, 0) >= least)  # type: ignore[misc]
             assert states(node) == ({"a": "alive", "b": "left"} if node is a else {node.name: "alive"})
             if node is not same_key:
-                assert answers(port) == []
+                assert responses(port) == []
 
 
 async def test_live_key_rotation_disconnects_nodes_that_missed_it(nodes: Nodes) -> None:
@@ -195,11 +195,11 @@ async def test_live_key_rotation_disconnects_nodes_that_missed_it(nodes: Nodes) 
     c = await nodes.start("c", a, key_file=files["c"])
     await until(lambda: all(len(node.members()) == 3 for node in (a, b, c)))
 
-    async def talk() -> None:
+    async def exchange_traffic() -> None:
         assert await a.call(b.node_id, "echo", 1, timeout_s=20) == 1
         assert await b.call(a.node_id, "echo", 2, timeout_s=20) == 2
 
-    await talk()
+    await exchange_traffic()
     assert await a.call(c.node_id, "echo", 1, timeout_s=20) == 1
     for step in (KeyFile((old, new)), KeyFile((new, old)), KeyFile((new,))):
         if step.keys[0] is new and len(step.keys) == 1:
@@ -212,10 +212,10 @@ async def test_live_key_rotation_disconnects_nodes_that_missed_it(nodes: Nodes) 
             )
         for node, name in ((a, "a"), (b, "b")):
             save_keys(files[name], step)
-            told = node.reload_keys()
-            assert told["keys"] == [key.key_id for key in step.keys]
-            await talk()
-    assert told["disconnected"] == [c.node_id]
+            report = node.reload_keys()
+            assert report["keys"] == [key.key_id for key in step.keys]
+            await exchange_traffic()
+    assert report["disconnected"] == [c.node_id]
     with pytest.raises(MeshError):
         await a.call(c.node_id, "echo", 1, timeout_s=1)
     await until(lambda: states(a)["c"] == "dead" and states(b)["c"] == "dead" and states(a)["b"] == "alive")
@@ -235,13 +235,13 @@ async def test_node_is_readmitted_after_a_hasty_rotation(nodes: Nodes) -> None:
     await until(lambda: all(len(node.members()) == 2 for node in (a, b)))
     for step in (KeyFile((old, new)), KeyFile((new, old)), KeyFile((new,))):
         # Do not wait, so the old key is removed before the new record arrives.
-        told = []
+        disconnected = []
         for node, path in zip((a, b), files, strict=True):
             save_keys(path, step)
-            told.append(node.reload_keys()["disconnected"])
-    assert told == [[b.node_id], [a.node_id]]
+            disconnected.append(node.reload_keys()["disconnected"])
+    assert disconnected == [[b.node_id], [a.node_id]]
 
-    async def talks(one: Node, other: Node) -> bool:
+    async def can_communicate(one: Node, other: Node) -> bool:
         try:
             return bool(await one.call(other.node_id, "echo", 1, timeout_s=20) == 1)
         except MeshError:
@@ -249,7 +249,7 @@ async def test_node_is_readmitted_after_a_hasty_rotation(nodes: Nodes) -> None:
 
     for one, other in ((a, b), (b, a)):
         async with asyncio.timeout(60):
-            while not await talks(one, other):  # noqa: ASYNC110 - what is awaited is told by asking alone
+            while not await can_communicate(one, other):  # noqa: ASYNC110 - can only be polled
                 await asyncio.sleep(0.01)
 
 
@@ -312,34 +312,34 @@ async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_onc
 
 
 def test_only_nodes_warn_about_a_missing_key() -> None:
-    def told(**settings: Any) -> list[str]:
+    def messages(**settings: Any) -> list[str]:
         with capture_logs() as logs:
             warn_if_open(Config(port=0, seeds=["127.0.0.1:7700"], **settings), None)
         return [str(one["event"]).partition(":")[0] for one in logs]
 
-    assert told() == ["this mesh has no key"]
-    assert told(role="client") == []
-    assert told(role="client", insecure=1, key_file="mesh.key") == ["--insecure"]
+    assert messages() == ["this mesh has no key"]
+    assert messages(role="client") == []
+    assert messages(role="client", insecure=1, key_file="mesh.key") == ["--insecure"]
 
 
 def test_without_a_key_only_loopback_addresses_may_be_bound(tmp_path: Path) -> None:
     identity = load_identity(None)
 
-    def asked(**settings: Any) -> object:
+    def check_bind(**settings: Any) -> object:
         return open_security(Config(**settings), identity)
 
     for bind in ("127.0.0.1", "127.8.8.8", "::1", "localhost"):
-        assert asked(bind=bind) is None
+        assert check_bind(bind=bind) is None
     key_file = new_key_file(tmp_path / "mesh.key")
     for bind in ("0.0.0.0", "::", "192.0.2.1", "some-host"):
         with pytest.raises(ConfigError, match="meshnode keygen"):
-            asked(bind=bind)
+            check_bind(bind=bind)
         with pytest.raises(ConfigError, match="--insecure --insecure"):
-            asked(bind=bind, insecure=1)
-        assert asked(bind=bind, insecure=2) is None
-        assert asked(bind=bind, insecure=2, key_file=key_file) is None
-        assert asked(bind=bind, key_file=key_file) is not None
-    assert asked(bind="127.0.0.1", insecure=1, key_file=key_file) is None
+            check_bind(bind=bind, insecure=1)
+        assert check_bind(bind=bind, insecure=2) is None
+        assert check_bind(bind=bind, insecure=2, key_file=key_file) is None
+        assert check_bind(bind=bind, key_file=key_file) is not None
+    assert check_bind(bind="127.0.0.1", insecure=1, key_file=key_file) is None
 
 
 async def test_restarted_node_is_reached_with_its_new_key(nodes: Nodes) -> None:
@@ -371,10 +371,10 @@ async def test_twelve_nodes_with_a_key_join_one_seed_at_once(nodes: Nodes) -> No
     others = await asyncio.gather(*(nodes.start(f"n{number}", a) for number in range(12)))
     everybody = [a, *others]
     await until(lambda: all(sum(s == "alive" for s in states(node).values()) == 13 for node in everybody))
-    assert await asyncio.gather(*(answered(one, other) for one in others for other in others)) == [1] * 144
+    assert await asyncio.gather(*(call_peer(one, other) for one in others for other in others)) == [1] * 144
 
 
-async def answered(one: Node, other: Node) -> Any:
+async def call_peer(one: Node, other: Node) -> Any:
     """Retry the call, since 13 nodes in one process may exceed the connect timeout."""
     async with asyncio.timeout(120):
         while True:

@@ -52,6 +52,6 @@ def test_errors_name_the_invalid_setting(section: dict[str, Any], rule: str) -> 
     ],
 )
 def test_missing_bounds_use_the_parameter_defaults(settings: ControllerSettings, bounds: tuple[int, int]) -> None:
-    knob = TunableParameter(name="workers", kind="workers", fixed=1, read=lambda: 1, write=lambda _: None, most=4)
-    assert knob.bounds(settings) == bounds
-    assert [knob.clamp(value, settings) for value in (0, 100)] == list(bounds)
+    parameter = TunableParameter(name="workers", kind="workers", fixed=1, read=lambda: 1, write=lambda _: None, most=4)
+    assert parameter.bounds(settings) == bounds
+    assert [parameter.clamp(value, settings) for value in (0, 100)] == list(bounds)

@@ -16,9 +16,9 @@ from meshnode.core.config.state_url import read_url
     ],
 )
 def test_the_display_name_omits_credentials(url: str, name: str, server: str) -> None:
-    home = read_url(url)
-    assert (home.name, home.server) == (name, server)
-    assert server not in repr(home) or server == name.removesuffix(":6379/0")
+    backend = read_url(url)
+    assert (backend.name, backend.server) == (name, server)
+    assert server not in repr(backend) or server == name.removesuffix(":6379/0")
 
 
 @pytest.mark.parametrize(

@@ -25,13 +25,13 @@ def test_a_file_is_created_and_replaced_without_leftovers(durable, tmp_path):
 
 
 def test_a_failed_replacement_changes_nothing(tmp_path):
-    place = tmp_path / "folder"
-    place.mkdir()
-    (place / "in it").write_bytes(b"old")
+    folder = tmp_path / "folder"
+    folder.mkdir()
+    (folder / "in it").write_bytes(b"old")
     with pytest.raises(OSError, match="directory"):
-        write_atomic(place, b"new")
-    assert (place / "in it").read_bytes() == b"old"
-    assert list(tmp_path.iterdir()) == [place]
+        write_atomic(folder, b"new")
+    assert (folder / "in it").read_bytes() == b"old"
+    assert list(tmp_path.iterdir()) == [folder]
     with pytest.raises(FileNotFoundError):
         write_atomic(tmp_path / "nowhere" / "kept", b"new")
 

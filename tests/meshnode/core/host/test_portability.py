@@ -110,10 +110,10 @@ def test_only_an_unsupported_full_sync_falls_back_to_fsync(monkeypatch: pytest.M
 def test_the_descriptor_limit_rises_as_far_as_the_kernel_allows(monkeypatch: pytest.MonkeyPatch) -> None:
     limits = [(256, resource.RLIM_INFINITY)]
 
-    def set_limit(_: int, wanted: tuple[int, int]) -> None:
-        if wanted[0] > 24_576:
+    def set_limit(_: int, requested: tuple[int, int]) -> None:
+        if requested[0] > 24_576:
             raise ValueError("current limit exceeds maximum limit")
-        limits.append(wanted)
+        limits.append(requested)
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
     monkeypatch.setattr(resource, "setrlimit", set_limit)

@@ -17,9 +17,9 @@ MAKE = (
 
 
 def test_a_start_removes_the_folders_of_killed_nodes_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    with tempfile.TemporaryDirectory(prefix="mn-", dir="/tmp") as place:  # sockets have short names
-        monkeypatch.setenv("TMPDIR", place)
-        monkeypatch.setattr(tempfile, "tempdir", place)
+    with tempfile.TemporaryDirectory(prefix="mn-", dir="/tmp") as folder:  # sockets have short names
+        monkeypatch.setenv("TMPDIR", folder)
+        monkeypatch.setattr(tempfile, "tempdir", folder)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with (
             subprocess.Popen([sys.executable, "-c", MAKE], **pipes) as killed,  # type: ignore[call-overload]
@@ -28,10 +28,10 @@ def test_a_start_removes_the_folders_of_killed_nodes_only(monkeypatch: pytest.Mo
             left, used = (Path(process.stdout.readline().strip()) for process in (killed, living))
             killed.kill()
             killed.wait()
-            of_others = Path(place, "meshnode-notes")
+            of_others = Path(folder, "meshnode-notes")
             of_others.mkdir()
-            (link := Path(place, "meshnode-link")).symlink_to(left)
+            (link := Path(folder, "meshnode-link")).symlink_to(left)
             own = Path(socket_directory())
             assert not left.exists()
-            assert {own, used, of_others, link} == set(Path(place).iterdir())
+            assert {own, used, of_others, link} == set(Path(folder).iterdir())
             living.communicate("\n")

@@ -110,19 +110,19 @@ async def test_a_failed_effect_stops_the_driver_and_says_so(when: str) -> None:
 
 
 async def test_a_sleeping_core_is_not_ticked() -> None:
-    resting, busy = Counting(), Counting()
+    idle, busy = Counting(), Counting()
     six = asyncio.Event()
 
     def count(effect: str) -> None:
         if effect == "tick 6":
             six.set()
 
-    slow = Driver(resting, lambda _: None, tick_s=0.01, failed=fail, rest=lambda: 100_000)
+    slow = Driver(idle, lambda _: None, tick_s=0.01, failed=fail, rest=lambda: 100_000)
     quick = Driver(busy, count, tick_s=0.01, failed=fail)
     slow.start()
     quick.start()
     await six.wait()
-    assert resting.ticks == 1
+    assert idle.ticks == 1
     await slow.stop()
     await quick.stop()
 

@@ -31,14 +31,14 @@ async def test_a_crashed_task_is_started_again() -> None:
 
 
 async def test_a_crash_loop_is_given_up_and_reported() -> None:
-    given_up: asyncio.Future[tuple[str, BaseException]] = asyncio.get_running_loop().create_future()
-    supervisor = Supervisor(lambda name, error: given_up.set_result((name, error)), backoff_s=0.001, max_crashes=3)
+    failure: asyncio.Future[tuple[str, BaseException]] = asyncio.get_running_loop().create_future()
+    supervisor = Supervisor(lambda name, error: failure.set_result((name, error)), backoff_s=0.001, max_crashes=3)
 
     async def work() -> None:
         raise ValueError("always")
 
     task = supervisor.start("work", work)
-    name, error = await asyncio.wait_for(given_up, 60)
+    name, error = await asyncio.wait_for(failure, 60)
     assert (name, str(error)) == ("work", "always")
     await task
     assert supervisor.names() == []

@@ -15,9 +15,9 @@ def observe(
     found = []
     for minute in range(int(seconds // 60) + 1):
         facts = {SAVED: saves * minute, MISSED: misses * minute, HELD: float(held)}
-        answer = cache.observe(facts, size, 60.0 * minute)
-        assert not isinstance(answer, UseConfiguredValue)
-        found += [answer] if answer is not None else []
+        proposal = cache.observe(facts, size, 60.0 * minute)
+        assert not isinstance(proposal, UseConfiguredValue)
+        found += [proposal] if proposal is not None else []
     return found
 
 

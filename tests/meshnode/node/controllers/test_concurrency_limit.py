@@ -17,10 +17,10 @@ from tests.meshnode.node.controllers.test_model_choice import slow
 
 async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(concurrency_limit, "MEASURE_S", 0.05)
-    answered = ConcurrencyController.answered
+    original = ConcurrencyController.answered
 
     def without_local_delays(self: ConcurrencyController, concurrent: float, took_s: float, *rest: float) -> None:
-        answered(self, concurrent, min(took_s, 0.02), *rest)  # a stall here would look like a saturated server
+        original(self, concurrent, min(took_s, 0.02), *rest)  # a stall here would look like a saturated server
 
     monkeypatch.setattr(ConcurrencyController, "answered", without_local_delays)
     async with Stub(slow("hello", 0.02)) as stub:
@@ -29,20 +29,20 @@ async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.Monk
         async with meshnode.Node(config) as node:
             controllers = node._parts.controllers
 
-            async def ask() -> None:
+            async def send_requests() -> None:
                 while True:
                     await node.models.chat("small", "hi")
 
-            asking = [asyncio.ensure_future(ask()) for _ in range(16)]
+            callers = [asyncio.ensure_future(send_requests()) for _ in range(16)]
             async with asyncio.timeout(60):
-                while (knob := controllers.engine.describe()[0])["value"] < 6:
+                while (parameter := controllers.engine.describe()[0])["value"] < 6:
                     await asyncio.sleep(0.05)
                     controllers.engine.step(controllers.facts(), time.time())
-            assert (knob["knob"], knob["configured"], knob["max"]) == ("limits small", 2, 8)
+            assert (parameter["knob"], parameter["configured"], parameter["max"]) == ("limits small", 2, 8)
             assert stub.most_in_flight > 2
-            for task in asking:
+            for task in callers:
                 task.cancel()
-            await asyncio.wait(asking)
+            await asyncio.wait(callers)
 
 
 def test_unapplied_step_is_proposed_again() -> None:

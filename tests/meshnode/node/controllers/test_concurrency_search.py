@@ -10,16 +10,16 @@ from meshnode.node.controllers.concurrency_search import ConcurrencySearch
 class Batches:
     """A model server under a virtual clock: each of its steps gives a token to every call of its batch."""
 
-    def __init__(self, chance, *, batch, step_s=0.02, each=0.01):
-        self.chance = chance
+    def __init__(self, rng, *, batch, step_s=0.02, each=0.01):
+        self.chance = rng
         self.batch = batch
         self.step_s = step_s
         self.each = each  # how much longer a step takes with each call more
         self.now_s = 0.0
-        self.running = []  # [tokens left, when asked, tokens, at once when asked]
+        self.running = []  # [tokens left, request time, tokens, concurrency at request time]
         self.queue = []
 
-    def work(self, allowed, seconds, told):
+    def work(self, allowed, seconds, report):
         """Simulate `allowed` concurrent callers in a closed loop."""
         end_s = self.now_s + seconds
         while self.now_s < end_s:
@@ -37,8 +37,8 @@ class Batches:
                     over.append(call)
             concurrent = len(self.running) + len(self.queue)
             self.running = [call for call in self.running if call[0] > 0]
-            for _, asked_s, tokens, began in over:
-                told((concurrent + began) / 2, self.now_s - asked_s, tokens, self.now_s)
+            for _, requested_s, tokens, started in over:
+                report((concurrent + started) / 2, self.now_s - requested_s, tokens, self.now_s)
 
 
 def live(server, control, allowed, until_s):

@@ -23,8 +23,8 @@ def days() -> list[list[tuple[float, list[int]]]]:
     found = []
     for date, *counts in columns:
         whole = range(0, len(counts) - SAMPLES + 1, SAMPLES)
-        began = [datetime.fromisoformat(f"{date}T{times[1 + at]}").replace(tzinfo=UTC).timestamp() for at in whole]
-        found.append([(at_s, [*map(int, counts[at : at + SAMPLES])]) for at_s, at in zip(began, whole, strict=True)])
+        starts = [datetime.fromisoformat(f"{date}T{times[1 + at]}").replace(tzinfo=UTC).timestamp() for at in whole]
+        found.append([(at_s, [*map(int, counts[at : at + SAMPLES])]) for at_s, at in zip(starts, whole, strict=True)])
     return found
 
 
@@ -52,12 +52,12 @@ def test_forecast_beats_naive_baselines_on_real_traffic() -> None:
         assert off["forecast"] < 0.85 * min(off["last value"], off["yesterday"]), (ahead, off)
 
 
-def weeks(chance: random.Random, count: int) -> list[float]:
+def weeks(rng: random.Random, count: int) -> list[float]:
     """A busy noon on working days, a quiet weekend, some noise: a value for each quarter of an hour from a Thursday."""
     return [
         (30 if (number // DAY + 3) % 7 < 5 else 6)
         * (1.1 - math.cos(2 * math.pi * (number % DAY) / DAY))
-        * chance.uniform(0.8, 1.25)
+        * rng.uniform(0.8, 1.25)
         for number in range(count * 7 * DAY)
     ]
 

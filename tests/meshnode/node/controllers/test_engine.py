@@ -15,10 +15,10 @@ from meshnode.node.controllers.proposals import Facts, Proposal, UseConfiguredVa
 
 
 class ScriptedController:
-    """A controller that proposes what the test says."""
+    """A controller that returns the proposal set by the test."""
 
-    def __init__(self, answer: Proposal | UseConfiguredValue | None = None) -> None:
-        self.answer = answer
+    def __init__(self, proposal: Proposal | UseConfiguredValue | None = None) -> None:
+        self.answer = proposal
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | UseConfiguredValue | None:
         return self.answer
@@ -32,16 +32,16 @@ class Bench:
     """An engine with one parameter (1 to 8, configured as 2) that steps every 5 s."""
 
     def __init__(
-        self, *says: ScriptedController, mode: str = "act", folder: Path | None = None, **bounds: float
+        self, *controllers: ScriptedController, mode: str = "act", folder: Path | None = None, **bounds: float
     ) -> None:
         self.value: Value = 2
         self.refuses = False
         self.now_s = 1_000_000.0
         self.engine = TuningEngine(DecisionLog(folder), {"workers": ControllerSettings(mode=mode, **bounds)})  # type: ignore[arg-type]
-        knob = TunableParameter(
+        parameter = TunableParameter(
             name="workers", kind="workers", fixed=2, read=lambda: self.value, write=self.write, most=8
         )
-        self.engine.attach(knob, *says)
+        self.engine.attach(parameter, *controllers)
 
     def write(self, value: Value) -> None:
         if self.refuses:
@@ -239,13 +239,13 @@ def test_decisions_and_undos_survive_a_restart(tmp_path: Path) -> None:
 def test_decision_log_is_bounded_and_tolerates_write_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(ScriptedController(to(4)), folder=tmp_path)
     bench.advance(5)
-    book, decision = bench.engine.decisions, next(iter(bench.engine.decisions))
+    decision_log, decision = bench.engine.decisions, next(iter(bench.engine.decisions))
     for number in range(2, 5 * MAX_DECISIONS):
         decision.number = number
-        book.write(type(decision)(**{name: getattr(decision, name) for name in decision.__struct_fields__}))
-    assert len(list(book)) == MAX_DECISIONS
+        decision_log.write(type(decision)(**{name: getattr(decision, name) for name in decision.__struct_fields__}))
+    assert len(list(decision_log)) == MAX_DECISIONS
     assert len((tmp_path / FILE).read_bytes().splitlines()) <= 4 * MAX_DECISIONS
-    monkeypatch.setattr(book, "_path", tmp_path / "gone" / FILE)
+    monkeypatch.setattr(decision_log, "_path", tmp_path / "gone" / FILE)
     decision.number = 5 * MAX_DECISIONS
-    book.write(decision)
-    assert book.get(5 * MAX_DECISIONS) is decision
+    decision_log.write(decision)
+    assert decision_log.get(5 * MAX_DECISIONS) is decision

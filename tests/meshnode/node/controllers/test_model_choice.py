@@ -27,12 +27,12 @@ from tests.waiting import until
 
 def facts(**models: tuple[float, float, float | None]) -> dict[str, float]:
     """(seconds, dollars, quality) of each."""
-    told = {}
+    values = {}
     for name, (took_s, usd, quality) in models.items():
-        told |= {fact("best", name, "took"): took_s, fact("best", name, "usd"): usd}
+        values |= {fact("best", name, "took"): took_s, fact("best", name, "usd"): usd}
         if quality is not None:
-            told[fact("best", name, "quality")] = quality
-    return told
+            values[fact("best", name, "quality")] = quality
+    return values
 
 
 def observed(floor: float | None, value: str = "small", **models: tuple[float, float, float | None]) -> Any:
@@ -60,12 +60,12 @@ def test_models_below_the_floor_or_unmeasured_are_not_chosen() -> None:
 
 
 def test_fast_but_failing_model_is_dropped() -> None:
-    told = {**facts(small=(0.001, 0.0, None), large=(5.0, 0.01, None)), fact("best", "small", "failed"): 0.9}
+    values = {**facts(small=(0.001, 0.0, None), large=(5.0, 0.01, None)), fact("best", "small", "failed"): 0.9}
     choice = ModelChoiceController("best", ("small", "large"), floor=None, second_usd=0.001)
-    chosen = choice.observe(told, "small", 0.0)
+    chosen = choice.observe(values, "small", 0.0)
     assert isinstance(chosen, Proposal)
     assert (chosen.after, "small takes 0.001 s, fails 90%" in chosen.reason) == ("large", True)
-    assert choice.observe({**told, fact("best", "large", "failed"): 1.0}, "small", 0.0) is None, "nothing would help"
+    assert choice.observe({**values, fact("best", "large", "failed"): 1.0}, "small", 0.0) is None, "nothing would help"
 
 
 @pytest.mark.parametrize(
@@ -124,20 +124,20 @@ async def test_a_slowed_model_loses_its_calls_within_twenty_and_gets_them_back(m
     monkeypatch.setattr(model_bindings, "time", SimpleNamespace(monotonic=lambda: now_s, time=lambda: now_s))
 
     def taking(text: str, seconds: float) -> Any:
-        async def answer(request: RecordedRequest, write: Callable[[bytes], Awaitable[None]]) -> None:
+        async def respond(request: RecordedRequest, write: Callable[[bytes], Awaitable[None]]) -> None:
             nonlocal now_s
             now_s += seconds
             await completion(text)(request, write)
 
-        return answer
+        return respond
 
     async with Stub(taking("one", 0.002)) as one, Stub(taking("two", 0.02)) as two, Served(one, two) as served:
-        asked = [await served.ask() for _ in range(100)]
-        assert asked.count("one") > 90, "the other is only tried"
-        assert "two" in asked
+        chosen = [await served.ask() for _ in range(100)]
+        assert chosen.count("one") > 90, "the other is only tried"
+        assert "two" in chosen
         one.answer_by(taking("one", 0.3))
-        asked = [await served.ask() for _ in range(20)]
-        assert asked[10:].count("one") <= 1, "but for one that finds out whether it is slow still"
+        chosen = [await served.ask() for _ in range(20)]
+        assert chosen[10:].count("one") <= 1, "but for one that finds out whether it is slow still"
         one.answer_by(taking("one", 0.002))
         async with asyncio.timeout(30):
             while [await served.ask() for _ in range(10)].count("one") < 9:
@@ -150,17 +150,17 @@ async def test_group_fails_over_immediately(monkeypatch: pytest.MonkeyPatch) -> 
         Stub(completion("two")) as two,
         Served(one, two) as served,
     ):
-        began = time.monotonic()
-        answer = await served.node.models.chat("best", "hi")
-        assert (str(answer), answer.endpoint) == ("two", f"{served.node.name}/two")
+        started = time.monotonic()
+        response = await served.node.models.chat("best", "hi")
+        assert (str(response), response.endpoint) == ("two", f"{served.node.name}/two")
         one.answer_by(whole(500, {"error": {"message": "out of memory"}}))
         assert await served.ask() == "two"
-        assert time.monotonic() - began < 10, "it waited for nobody"
+        assert time.monotonic() - started < 10, "it waited for nobody"
 
 
 async def test_group_fails_over_on_an_expired_key() -> None:
-    refusal = whole(401, {"error": {"message": "this key has expired"}})
-    async with Stub(refusal) as one, Stub(completion("two")) as two, Served(one, two) as served:
+    unauthorized = whole(401, {"error": {"message": "this key has expired"}})
+    async with Stub(unauthorized) as one, Stub(completion("two")) as two, Served(one, two) as served:
         assert await served.ask() == "two"
         assert len(one.asked) == 1
 
@@ -181,8 +181,8 @@ async def test_quality_is_measured_with_examples(tmp_path: Path, monkeypatch: py
         served = await stack.enter_async_context(Served(one, two, floor=0.8, examples=str(examples)))
         engine = served.node._parts.controllers.engine
         served.look()
-        (told,) = [knob for knob in engine.describe() if knob["knob"] == "models best"]
-        assert "no model is known to reach the floor of 0.8: one ?, two ?" in told["note"]
+        (described,) = [parameter for parameter in engine.describe() if parameter["knob"] == "models best"]
+        assert "no model is known to reach the floor of 0.8: one ?, two ?" in described["note"]
 
         def chosen() -> bool:
             served.look()
@@ -199,9 +199,9 @@ async def test_group_members_may_be_remote_but_not_groups() -> None:
         small = {"base": stub.base, "price_input": 1000.0, "price_output": 1000.0}
         first = {"small": small, "a": {"any_of": ["b"]}}
         second = {"best": {"any_of": ["small"]}, "b": {"any_of": ["a"]}}
-        async with mesh(first, second, {}) as (_, choosing_node, asking):
-            assert str(await asking.models.chat("best", "hi")) == "hello"
+        async with mesh(first, second, {}) as (_, choosing_node, calling_node):
+            assert str(await calling_node.models.chat("best", "hi")) == "hello"
             seen = choosing_node.models.own["best"].seen["small"]
             assert (seen.calls, round(seen.usd, 4)) == (1, 0.011), "the price came by gossip"
             with pytest.raises(UnknownMethod, match=r"[ab] is itself a model group"):
-                await asking.models.chat("a", "hi", timeout_s=20.0)
+                await calling_node.models.chat("a", "hi", timeout_s=20.0)

@@ -49,11 +49,11 @@ async def test_workers_scale_up_and_undo_scales_down(node: meshnode.Node) -> Non
     crowd(node, busy=20)
     await until(lambda: node.mesh.me.slots == 4)
     await until(lambda: processes(node) == 2)
-    told = await page.advice()
-    (decision,) = told["decisions"]
+    advice = await page.advice()
+    (decision,) = advice["decisions"]
     assert (decision["before"], decision["after"], decision["state"]) == (1, 2, "measured")
     assert decision["reason"] == "20 tasks are running or queued, and capacity is 2"
-    assert told["knobs"][0]["value"] == 2
+    assert advice["knobs"][0]["value"] == 2
     undone = await page.post(undo="1")
     assert (undone["node"], undone["state"], undone["outcome"]) == ("node-1", "undone", "undone by an operator")
     await until(lambda: processes(node) == 1)

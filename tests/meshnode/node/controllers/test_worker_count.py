@@ -47,14 +47,14 @@ def test_scales_down_only_after_a_quiet_period() -> None:
 @pytest.mark.parametrize(("gain", "stays"), [(2.0, 2), (1.05, 1)])
 def test_extra_worker_must_raise_throughput(gain: float, stays: int) -> None:
     workers = [1]
-    knob = TunableParameter(
+    parameter = TunableParameter(
         name="workers", kind="workers", fixed=1, read=lambda: workers[-1], write=workers.append, most=2
     )
     engine = TuningEngine(DecisionLog(None), {"workers": ControllerSettings(mode="act")})
-    engine.attach(knob, WorkerCountController())
-    for look in range(12):
+    engine.attach(parameter, WorkerCountController())
+    for step in range(12):
         pace = 10.0 * (gain if workers[-1] == 2 else 1.0)
-        engine.step({THREADS: 8.0, BUSY: 40.0, WAITING: 20.0, PACE: pace}, 5.0 * look)
+        engine.step({THREADS: 8.0, BUSY: 40.0, WAITING: 20.0, PACE: pace}, 5.0 * step)
     assert workers[:2] == [1, 2]
     assert workers[-1] == stays
 

@@ -15,11 +15,11 @@ from tests.meshnode.state.backends.conftest import User
 from tests.simulation.raft.checker import Operation, is_linearizable
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
-async def coming(watch: Watch, count: int) -> list[VariableChange]:
-    async with asyncio.timeout(PATIENCE_S):
+async def next_changes(watch: Watch, count: int) -> list[VariableChange]:
+    async with asyncio.timeout(TIMEOUT_S):
         return [await anext(watch) for _ in range(count)]
 
 
@@ -30,8 +30,13 @@ async def test_write_is_visible_to_another_user(users: tuple[User, User]) -> Non
     assert await there.get("read.t", consistency="linearizable") == 0.3
     assert await there.set("read.t", 1) > version
     assert await here.get("read.t", consistency="lease") == 1.0
-    (told,) = [one for one in here.describe() if one["name"] == "read.t"]
-    assert (told["type"], told["ge"], told["le"], told["description"]) == ("float", 0.0, 2.0, "how wild")
+    (described,) = [one for one in here.describe() if one["name"] == "read.t"]
+    assert (described["type"], described["ge"], described["le"], described["description"]) == (
+        "float",
+        0.0,
+        2.0,
+        "how wild",
+    )
 
 
 @pytest.mark.parametrize("value", [5.0, "hot", True, float("nan"), None])
@@ -79,7 +84,7 @@ async def test_a_watch_elsewhere_sees_every_change_once_and_in_order(users: tupl
     versions = [await here.set("watched", value, metadata={"reason": str(value)}) for value in range(1, 30)]
     await here.unregister("watched")
     for each in (watch, everything):
-        changes = await coming(each, 30)
+        changes = await next_changes(each, 30)
         assert [change.value for change in changes] == [*range(1, 30), 29]
         assert [change.version for change in changes[:-1]] == versions
         assert [change.before for change in changes[1:]] == versions
@@ -116,7 +121,7 @@ async def test_session_variables_end_with_the_session(users: tuple[User, User]) 
         await there.variables.set("attempt", 1)
         watch = there.variables.watch("attempt")
         assert session.alive
-    assert (await coming(watch, 1))[0].what == "removed"
+    assert (await next_changes(watch, 1))[0].what == "removed"
     assert await there.variables.get("attempt", None, consistency="linearizable") is None
 
 
@@ -128,7 +133,7 @@ async def test_a_session_that_nobody_renews_expires(users: tuple[User, User]) ->
     watch = there.variables.watch("short.lived")
     assert session._renewing is not None
     session._renewing.cancel()
-    while (await coming(watch, 1))[0].what != "removed":
+    while (await next_changes(watch, 1))[0].what != "removed":
         pass
     assert await here.variables.get("short.lived", "gone", consistency="linearizable") == "gone"
     assert not session.alive
@@ -142,11 +147,11 @@ async def test_concurrent_histories_are_linearizable(users: tuple[User, User]) -
     async def operate(number: int, user: User) -> list[Operation]:
         rng, done, variables = random.Random(seed + number), [], user.variables
         for count in range(25):
-            value, dice = number * 1000 + count + 1, rng.random()
+            value, roll = number * 1000 + count + 1, rng.random()
             action: tuple[Any, ...] = ("read",)
-            if dice < 0.4:
+            if roll < 0.4:
                 action = ("write", value)
-            elif dice < 0.7:
+            elif roll < 0.7:
                 action = ("cas", variables.peek("x"), value)
             called, result = time.monotonic(), None
             if action[0] == "write":

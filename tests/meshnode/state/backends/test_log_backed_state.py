@@ -126,35 +126,35 @@ async def test_late_joiner_loads_the_snapshot(lab: Lab, monkeypatch: pytest.Monk
 @pytest.mark.parametrize("lost", ["all", "the newest"])
 async def test_lost_changes_are_restored_from_a_copy(lab: Lab, monkeypatch: pytest.MonkeyPatch, lost: str) -> None:
     look_soon(monkeypatch)
-    keeper = await lab.open("keeper")
-    await keeper.register("n", int, 0)
+    owner = await lab.open("keeper")
+    await owner.register("n", int, 0)
     before = (lab.log._whole, list(lab.log._entries)) if lost == "the newest" else (None, [])
-    await keeper.set("n", 7)
-    watch = keeper.watch()
+    await owner.set("n", 7)
+    watch = owner.watch()
     lab.log._whole, lab.log._entries = before
     await until(lambda: lab.log._whole is not None and lab.log._whole.at.index > 2, "the copy to be put back")
     late = await lab.open("late")
     assert await late.get("n") == 7
-    await keeper.set("n", 8)
+    await owner.set("n", 8)
     assert [change.value for change in watch.take()] == [8]
 
 
 async def test_reinitialized_backend_does_not_erase_other_copies(lab: Lab) -> None:
     link = Link(lab.log, random.Random(0))
-    keeper = await lab.open("keeper", link)
-    await keeper.register("n", int, 0)
-    await keeper.set("n", 7)
+    owner = await lab.open("keeper", link)
+    await owner.register("n", int, 0)
+    await owner.set("n", 7)
     link.is_cut = True
     lab.log._whole, lab.log._entries = None, []
     newcomer = await lab.open("newcomer")
     await newcomer.register("n", int, 0)
     watch = newcomer.watch("n")
     link.is_cut = False
-    assert await keeper.get("n", consistency="linearizable") == 7
+    assert await owner.get("n", consistency="linearizable") == 7
     assert await newcomer.get("n", consistency="linearizable") == 7
     assert [change.value for change in watch.take()] == [7]
     assert await newcomer.cas("n", 7, 8)
-    assert await keeper.get("n", consistency="linearizable") == 8
+    assert await owner.get("n", consistency="linearizable") == 8
 
 
 async def test_diverged_history_is_adopted_and_reported(lab: Lab) -> None:
@@ -171,8 +171,8 @@ async def test_diverged_history_is_adopted_and_reported(lab: Lab) -> None:
         await newcomer.register(name, int, 0)
     link.is_cut = False
     assert await slow.get("changed", consistency="linearizable") == 0
-    told = {(change.name, change.what, change.value) for change in watch.take()}
-    assert told == {("changed", "set", 0), ("gone", "removed", 0), ("new", "registered", 0)}
+    changes = {(change.name, change.what, change.value) for change in watch.take()}
+    assert changes == {("changed", "set", 0), ("gone", "removed", 0), ("new", "registered", 0)}
     assert await slow.set("changed", 9) > newest
     assert await newcomer.get("changed", consistency="linearizable") == 9
     assert [change.value for change in watch.take()] == [9]

@@ -203,19 +203,19 @@ async def test_a_replica_is_refused_until_it_is_the_primary(
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("repl-diskless-sync-delay", 0)
     replica = RedisServer(folder, "--replicaof", "127.0.0.1", str(own_redis.port)).start()
-    says = "it is a replica and read-only; use the primary's address"
+    message = "it is a replica and read-only; use the primary's address"
     try:
         former = await connect(own_redis.url)
         await former.register("n", int, 0)
         await former.set("n", 7)
-        assert isinstance(await open_until_it_fails_with(replica.url, says), meshnode.NoLeader)
+        assert isinstance(await open_until_it_fails_with(replica.url, message), meshnode.NoLeader)
         async with client.Redis.from_url(own_redis.url) as old, client.Redis.from_url(replica.url) as new:
             await old.set("written", 1)  # WAIT covers writes up to this connection's last one
             assert await old.wait(1, 30_000) == 1
             await new.execute_command("REPLICAOF", "NO", "ONE")
             await old.execute_command("REPLICAOF", "127.0.0.1", str(replica.port))
         assert await (await connect(replica.url)).cas("n", 7, 8)
-        with pytest.raises(meshnode.NoLeader, match=says):
+        with pytest.raises(meshnode.NoLeader, match=message):
             await set_until_decided(former, 9)
     finally:
         replica.stop()
@@ -227,9 +227,9 @@ async def test_wrong_credentials_are_reported_but_not_shown(own_redis: RedisServ
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("requirepass", "right-horse")
     address = f"127.0.0.1:{own_redis.port}/0"
-    for given, says in ((":wr0ng-h0rse@", "rejected these credentials"), ("", "rejected these credentials")):
-        with pytest.raises(meshnode.ConfigError, match=says) as caught:
-            async with meshnode.variables_at(f"redis://{given}{address}"):
+    for credentials, message in ((":wr0ng-h0rse@", "rejected these credentials"), ("", "rejected these credentials")):
+        with pytest.raises(meshnode.ConfigError, match=message) as caught:
+            async with meshnode.variables_at(f"redis://{credentials}{address}"):
                 pass
         assert "h0rse" not in str(caught.value)
         assert str(caught.value).startswith(f"redis://{address}: ")

@@ -45,11 +45,11 @@ async def test_feed_without_followers_buffers_nothing() -> None:
 
 async def test_single_commands_are_grouped_to_save_memory() -> None:
     feed = ChangeFeed(Machine(), lambda: "leader")
-    given = [(index, [b"x"]) for index in range(1, 1001)]
-    for index, commands in given:
+    entries = [(index, [b"x"]) for index in range(1, 1001)]
+    for index, commands in entries:
         feed.add(index, [(index, commands)])
     assert len(feed._recent) == math.ceil(1000 / module.GROUPED)
-    assert all(commands == [b"x"] for _, commands in given), "a list belongs to who gave it"
+    assert all(commands == [b"x"] for _, commands in entries), "a list belongs to who gave it"
     stream = feed.stream(7)
     assert indexes([await anext(stream)]) == [*range(8, 1001)]
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
@@ -89,11 +89,11 @@ async def test_waiting_reader_ends_the_batching_delay(monkeypatch: pytest.Monkey
     stream = feed.stream(0)
     assert indexes([await anext(stream)]) == [1]
     feed.add(2, [(2, [b"y"])])
-    coming = asyncio.ensure_future(anext(stream))
-    while not coming.done():
+    pending = asyncio.ensure_future(anext(stream))
+    while not pending.done():
         feed.flush()
         await asyncio.sleep(0)
-    assert indexes([coming.result()]) == [2]
+    assert indexes([pending.result()]) == [2]
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
@@ -106,13 +106,13 @@ async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: p
     stream = feed.stream(0)
     assert indexes([await anext(stream)]) == [1]
     feed.add(2, [(2, [b"y"])])
-    coming = asyncio.ensure_future(anext(stream))
+    pending = asyncio.ensure_future(anext(stream))
     while not feed._pausing:  # noqa: ASYNC110 - there is no event for it
         await asyncio.sleep(0)
     for index in range(3, 9):
         feed.add(index, [(index, [b"z"])])
     feed.flush()
-    assert (await coming).done
+    assert (await pending).done
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 

@@ -15,19 +15,19 @@ from meshnode.state.replication.commands import MachineCommandCodec
 encode = msgspec.msgpack.encode
 
 
-def settled(answer: bytes) -> tuple[asyncio.Future[object], list[tuple[int, int]]]:
+def settle(result: bytes) -> tuple[asyncio.Future[object], list[tuple[int, int]]]:
     wrote: list[tuple[int, int]] = []
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     commands = MachineCommandCodec(lambda index, version: wrote.append((index, version)))
-    commands.settle(future, 9, answer)  # type: ignore[arg-type]  # of results
+    commands.settle(future, 9, result)  # type: ignore[arg-type]  # of results
     return future, wrote
 
 
 async def test_response_decodes_to_a_result_or_rejection() -> None:
-    future, wrote = settled(encode(Written(7)))
+    future, wrote = settle(encode(Written(7)))
     assert await future == Written(7)
     assert wrote == [(9, 7)]
-    future, wrote = settled(encode(refuse("n", "range", "too large").refusal))
+    future, wrote = settle(encode(refuse("n", "range", "too large").refusal))
     with pytest.raises(InvalidInput, match="too large"):
         await future
     assert wrote == []
@@ -35,7 +35,7 @@ async def test_response_decodes_to_a_result_or_rejection() -> None:
 
 @pytest.mark.parametrize("answer", [b"", b"\xc1", b"\x91\xa1\xff", b"\x91" * 5000, encode(WrittenAll(1, 2))])
 async def test_malformed_response_fails_the_write(answer: bytes) -> None:
-    future, wrote = settled(answer)
+    future, wrote = settle(answer)
     with pytest.raises(OutcomeUnknown, match="cannot be decoded"):
         await future
     assert wrote == []

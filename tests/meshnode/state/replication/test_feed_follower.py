@@ -16,7 +16,7 @@ from meshnode.state.replication.messages import FeedPart, FollowerPosition
 OPEN = clients.encode(clients.Open())
 
 
-def following(told: list[FollowerPosition], applied: list[int]) -> FeedFollower:
+def following(positions: list[FollowerPosition], applied: list[int]) -> FeedFollower:
     mesh: Any = None
     return FeedFollower(
         mesh,
@@ -27,7 +27,7 @@ def following(told: list[FollowerPosition], applied: list[int]) -> FeedFollower:
         restored=lambda _: None,
         on_leader_hint=lambda _: None,
         lost=lambda _: None,
-        send_one_way=lambda _, raw: told.append(msgspec.msgpack.decode(raw, type=FollowerPosition)),
+        send_one_way=lambda _, raw: positions.append(msgspec.msgpack.decode(raw, type=FollowerPosition)),
     )
 
 

@@ -111,9 +111,9 @@ class Peer:
         self.questions = ReadIndexRequests(self._tell)
 
     def _tell(self, peer: str, command: str, raw: bytes) -> bool:
-        question = msgspec.msgpack.decode(raw, type=Submit)
-        assert (peer, command, question.entries) == ("leader", SUBMIT, [])
-        self.asked.append(question.number)
+        request = msgspec.msgpack.decode(raw, type=Submit)
+        assert (peer, command, request.entries) == ("leader", SUBMIT, [])
+        self.asked.append(request.number)
         return True
 
     def answer(self, number: int, index: int, source: str = "leader") -> None:
@@ -138,18 +138,18 @@ async def test_response_must_match_the_request_and_peer() -> None:
 @pytest.mark.parametrize("how", ["an earlier release", "lost", "silent"])
 async def test_peer_without_an_index_gets_a_cooldown(how: str) -> None:
     peer = Peer()
-    asked = peer.questions.request("leader")
-    assert asked is not None
+    request = peer.questions.request("leader")
+    assert request is not None
     if how == "lost":
         peer.questions.lost("another")
-        assert not asked.done()
+        assert not request.done()
         peer.questions.lost("leader")
     elif how == "silent":
-        asked.cancel()
+        request.cancel()
     else:
         peer.answer(peer.asked[0], 0)
-    await asyncio.wait([asked])
-    assert asked.cancelled() or asked.result() == 0
+    await asyncio.wait([request])
+    assert request.cancelled() or request.result() == 0
     assert peer.questions.request("leader") is None
     assert len(peer.asked) == 1
 

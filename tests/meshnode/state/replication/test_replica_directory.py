@@ -28,9 +28,9 @@ class Others:
         self.keepers = ReplicaDirectory(mesh, on_leader_hint=self.leaders.append, is_linked=lambda node: node == "n7")
 
     def members(self) -> list[Any]:
-        doubted = dict.fromkeys(self.doubted, "suspect")
+        suspected = dict.fromkeys(self.doubted, "suspect")
         return [
-            SimpleNamespace(node_id=node, name=node, state=doubted.get(node, "alive"), role="node")
+            SimpleNamespace(node_id=node, name=node, state=suspected.get(node, "alive"), role="node")
             for node in (*NODES, "me")
         ]
 

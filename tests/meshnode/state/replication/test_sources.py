@@ -146,11 +146,11 @@ def test_waiting_reader_shortens_the_backoff() -> None:
     async def work() -> None:
         task = asyncio.ensure_future(mesh.following.run())
         await asyncio.sleep(200)
-        asked = len(mesh.asked)
+        requests_before = len(mesh.asked)
         for _ in range(1000):
             mesh.following.expedite()
             await asyncio.sleep(0.1)
-        assert 100 / URGENT_BACKOFF_S - 2 <= len(mesh.asked) - asked <= 100 / URGENT_BACKOFF_S + 20
+        assert 100 / URGENT_BACKOFF_S - 2 <= len(mesh.asked) - requests_before <= 100 / URGENT_BACKOFF_S + 20
         task.cancel()
 
     mesh.run(work())

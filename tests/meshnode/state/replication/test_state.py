@@ -123,12 +123,12 @@ async def test_write_without_a_quorum_times_out_with_its_outcome(nodes: Nodes) -
     await crash(*(node for node in nodes.running.values() if node is not survivor))  # together, so it wins no election
     loop = asyncio.get_running_loop()
     await until(lambda: survivor.status()["leader"] is None, "the survivor to notice")
-    began = loop.time()
+    started = loop.time()
     results = await asyncio.gather(
         *(survivor.variables.set("t", 2, timeout_s=0.2) for _ in range(500)), return_exceptions=True
     )
     assert all(isinstance(result, meshnode.NoLeader) for result in results), results
-    assert loop.time() - began < 50, "many that wait must not wait one after the other: 100 s"
+    assert loop.time() - started < 50, "many that wait must not wait one after the other: 100 s"
     with pytest.raises(meshnode.NoLeader):
         await survivor.mesh.state.barrier("linearizable", 0.2)
     assert await survivor.variables.get("t") == 1
@@ -245,7 +245,7 @@ async def test_a_restarted_mesh_knows_what_was_acknowledged(
     again = Nodes()
     try:
         # Three ports that are new to all: they find each other by the first one's address.
-        # The first one looks in vain for its peers where they were, and goes on alone.
+        # The first one fails to reach its peers at their old addresses and continues alone.
         await again.start("n1", data_dir=tmp_path / "n1", join_timeout_s=0.2)
         await asyncio.gather(*(again.start(name, data_dir=tmp_path / name) for name in ("n2", "n3")))
         for node in again.running.values():

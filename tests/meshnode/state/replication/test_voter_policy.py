@@ -43,7 +43,7 @@ def decide(
     **kinds: str,
 ) -> tuple[str, str] | None:
     """Each letter is a node; the leader is the first voter. kinds: the nodes of each of KINDS; others are servers."""
-    wanted = next_configuration(
+    configuration = next_configuration(
         Configuration(tuple(sorted(voters)), tuple(sorted(learners))),
         me=voters[0],
         members=members({node: kind for kind, nodes in kinds.items() for node in nodes}, "abcdefg"),
@@ -54,7 +54,7 @@ def decide(
         silent=set(silent + dead),
         target=target,
     )
-    return ("".join(wanted.voters), "".join(wanted.learners)) if wanted is not None else None
+    return ("".join(configuration.voters), "".join(configuration.learners)) if configuration is not None else None
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_policy_converges_to_an_odd_number_of_voters(
     living = set(NODES) - dead
     now = Configuration(tuple(ordered), tuple(sorted(learners - voters)))
     for _ in range(6):
-        wanted = next_configuration(
+        configuration = next_configuration(
             now,
             me=me,
             members=members(kinds, NODES),
@@ -186,15 +186,15 @@ def test_policy_converges_to_an_odd_number_of_voters(
             silent=dead - {me},
             target=target,
         )
-        if wanted is None:
+        if configuration is None:
             return
-        if wanted.voters != now.voters:
-            assert len(wanted.voters) % 2 == 1 or "always" in kinds.values()
-            assert 2 * len(set(wanted.voters) - (dead - {me})) > len(wanted.voters), "it can commit"
-        assert me in wanted.voters or kinds
-        assert not set(wanted.voters) & set(wanted.learners)
-        assert not (leaving - {me}) & wanted.members
-        now = wanted
+        if configuration.voters != now.voters:
+            assert len(configuration.voters) % 2 == 1 or "always" in kinds.values()
+            assert 2 * len(set(configuration.voters) - (dead - {me})) > len(configuration.voters), "it can commit"
+        assert me in configuration.voters or kinds
+        assert not set(configuration.voters) & set(configuration.learners)
+        assert not (leaving - {me}) & configuration.members
+        now = configuration
         if me not in now.voters:
             me = min(set(now.voters) - dead)
     raise AssertionError("the decision never settles")

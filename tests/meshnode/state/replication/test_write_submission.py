@@ -66,19 +66,19 @@ class SubmitHarness:
         return self.submission.submit(command, 60.0)
 
     async def until_told(self, count: int) -> None:
-        while len(self.requests) < count:  # noqa: ASYNC110 - it tells by a call, whenever it likes
+        while len(self.requests) < count:  # noqa: ASYNC110 - there is no event to await
             await asyncio.sleep(0.001)
 
     def commands(self) -> list[list[bytes]]:
         """Return the pending commands, grouped by request."""
-        return [list(chain.from_iterable(map(told, each.entries))) for each in self.requests]
+        return [list(chain.from_iterable(map(commands_of, each.entries))) for each in self.requests]
 
     def answer(self, outcomes: list[Any] | None = None, *, source: str = LEADER, fault: Fault | None = None) -> None:
         """Respond to the oldest request, echoing each command by default."""
-        asked = self.requests.pop(0)
-        outcomes = list(map(echo, asked.entries)) if outcomes is None else outcomes
-        answer = Submitted(asked.number, outcomes, LEADER, 5, fault)
-        self.submission.answered(source, msgspec.msgpack.encode(answer))
+        request = self.requests.pop(0)
+        outcomes = list(map(echo, request.entries)) if outcomes is None else outcomes
+        response = Submitted(request.number, outcomes, LEADER, 5, fault)
+        self.submission.answered(source, msgspec.msgpack.encode(response))
 
     def _tell(self, peer: str, command: str, raw: bytes) -> bool:
         assert (peer, command) == (self.leader, SUBMIT)
@@ -116,19 +116,19 @@ class Echo:
     def encode_all(self, commands: Sequence[bytes]) -> bytes:
         return msgspec.msgpack.encode(list(commands))
 
-    def settle(self, future: asyncio.Future[bytes], index: int, answer: bytes) -> None:
+    def settle(self, future: asyncio.Future[bytes], index: int, result: bytes) -> None:
         assert index > 0
-        future.set_result(answer)
+        future.set_result(result)
 
-    def results(self, answer: bytes) -> list[bytes]:
-        return self.answers(answer)
+    def results(self, result: bytes) -> list[bytes]:
+        return self.answers(result)
 
     def settled(self, index: int, results: list[bytes]) -> None:
         assert index > 0
         self.settled_results += results
 
-    def answers(self, answer: bytes) -> list[bytes]:
-        return msgspec.msgpack.decode(answer, type=list[bytes])
+    def answers(self, result: bytes) -> list[bytes]:
+        return msgspec.msgpack.decode(result, type=list[bytes])
 
 
 def command_of(entry: bytes) -> clients.Run | clients.Runs:
@@ -141,7 +141,7 @@ def echo(entry: bytes) -> bytes:
     return held.command if isinstance(held, clients.Run) else held.commands
 
 
-def told(entry: bytes) -> list[bytes]:
+def commands_of(entry: bytes) -> list[bytes]:
     """The commands in an entry."""
     held = command_of(entry)
     return [held.command] if isinstance(held, clients.Run) else msgspec.msgpack.decode(held.commands, type=list[bytes])
@@ -237,7 +237,7 @@ async def test_writes_move_to_a_new_leader_without_backoff(
     monkeypatch.setattr(write_submission, "PAUSE_MAX_S", 1000.0)
     asking.has_link, asking.is_silent = False, True
     write = asking.submit(b"x")
-    while not asking.asked:  # noqa: ASYNC110 - it tells by a call, whenever it likes
+    while not asking.asked:  # noqa: ASYNC110 - there is no event to await
         await asyncio.sleep(0.001)
     asking.leader, asking.has_link = "next", True
     asking.submission.leader_changed()
@@ -269,13 +269,13 @@ async def test_write_is_resent_after_a_timeout(asking: SubmitHarness, monkeypatc
 
 async def test_foreign_and_duplicate_responses_are_ignored(asking: SubmitHarness) -> None:
     future = asking.submit(b"a")
-    asked = asking.requests[0]
+    request = asking.requests[0]
     asking.answer([b"a lie"], source="somebody else")
     asking.submission.answered(LEADER, b"garbage")
     assert not future.done()
-    asking.requests.append(asked)
+    asking.requests.append(request)
     asking.answer()
-    asking.requests.append(asked)
+    asking.requests.append(request)
     asking.answer([b"too late"])
     assert await future == b"a"
 
@@ -296,16 +296,16 @@ async def test_lost_writes_retry_and_rejected_writes_fail(asking: SubmitHarness)
 async def test_write_falls_back_to_a_request_without_a_link(asking: SubmitHarness) -> None:
     asking.has_link = False
     assert await asking.submit(b"a") == b"a"
-    assert list(map(told, asking.asked[0].entries)) == [[b"a"]]
+    assert list(map(commands_of, asking.asked[0].entries)) == [[b"a"]]
 
 
-async def pack(asking: SubmitHarness, *commands: bytes) -> list[asyncio.Future[bytes]]:
+async def pack(harness: SubmitHarness, *commands: bytes) -> list[asyncio.Future[bytes]]:
     """Writes that go out as one entry."""
-    ahead = asking.submit(b"ahead")
-    futures = [asking.submit(command) for command in commands]
-    asking.answer()
+    ahead = harness.submit(b"ahead")
+    futures = [harness.submit(command) for command in commands]
+    harness.answer()
     await ahead
-    await asking.until_told(1)
+    await harness.until_told(1)
     return futures
 
 
@@ -321,7 +321,7 @@ async def test_several_writes_are_one_entry_and_have_one_answer(asking: SubmitHa
 
 async def test_unpackable_write_splits_the_packed_entries(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b", b"alone", b"c", b"alone again", b"d", b"e")
-    assert list(map(told, asking.requests[0].entries)) == [
+    assert list(map(commands_of, asking.requests[0].entries)) == [
         [b"a", b"b"],
         [b"alone"],
         [b"c"],
@@ -337,7 +337,7 @@ async def test_unpackable_write_splits_the_packed_entries(asking: SubmitHarness)
 async def test_packed_entry_size_is_bounded(asking: SubmitHarness) -> None:
     large = [bytes([at]) * (100 << 10) for at in range(5)]
     futures = await pack(asking, *large)
-    assert [len(told(entry)) for entry in asking.requests[0].entries] == [2, 2, 1]
+    assert [len(commands_of(entry)) for entry in asking.requests[0].entries] == [2, 2, 1]
     asking.answer()
     assert await asyncio.gather(*futures) == large
 
@@ -349,7 +349,7 @@ async def test_packed_writes_are_retried_individually(asking: SubmitHarness, out
     futures = await pack(asking, b"a", b"b", b"c")
     asking.answer([outcome])
     await asking.until_told(1)
-    assert list(map(told, asking.requests[0].entries)) == [[b"a"], [b"b"], [b"c"]]
+    assert list(map(commands_of, asking.requests[0].entries)) == [[b"a"], [b"b"], [b"c"]]
     assert [command_of(entry).sequence for entry in asking.requests[0].entries] == [3, 4, 5]
     asking.answer()
     assert await asyncio.gather(*futures) == [b"a", b"b", b"c"]
@@ -360,7 +360,7 @@ async def test_partly_malformed_response_counts_nothing_twice(asking: SubmitHarn
     first, alone, _ = map(echo, asking.requests[0].entries)
     asking.answer([first, alone, b"\xc1"])
     await asking.until_told(1)
-    assert list(map(told, asking.requests[0].entries)) == [[b"c"], [b"d"]]
+    assert list(map(commands_of, asking.requests[0].entries)) == [[b"c"], [b"d"]]
     asking.answer()
     assert await asyncio.gather(*futures) == [b"a", b"b", b"alone", b"c", b"d"]
     assert asking.echo.settled_results == []  # each was settled by itself
@@ -372,7 +372,7 @@ async def test_packed_writes_may_have_different_outcomes(asking: SubmitHarness) 
     assert await futures[0] == b"a"
     assert await futures[2] == b"c"
     await asking.until_told(1)
-    assert list(map(told, asking.requests[0].entries)) == [[b"b"]]
+    assert list(map(commands_of, asking.requests[0].entries)) == [[b"b"]]
     asking.answer()
     assert await futures[1] == b"b"
 
@@ -398,7 +398,7 @@ async def test_in_doubt_write_does_not_move_to_a_new_session(asking: SubmitHarne
     with pytest.raises(OutcomeUnknown):
         await futures[0]
     await asking.until_told(1)
-    assert list(map(told, asking.requests[0].entries)) == [[b"b"]]
+    assert list(map(commands_of, asking.requests[0].entries)) == [[b"b"]]
     asking.answer()
     assert await futures[1] == b"b"
 

@@ -110,10 +110,10 @@ async def test_a_cancelled_caller_does_not_spoil_the_write_of_others(tmp_path: P
     async def wait() -> None:
         await log.sync()
 
-    cancelled, kept = asyncio.ensure_future(wait()), asyncio.ensure_future(wait())
+    cancelled, remaining = asyncio.ensure_future(wait()), asyncio.ensure_future(wait())
     await asyncio.sleep(0)
     cancelled.cancel()
-    await kept
+    await remaining
     assert cancelled.cancelled() or cancelled.cancelling()
     await log.close()
     assert (await reopen(tmp_path)).entries == entries(1, 2)

@@ -93,14 +93,14 @@ def three() -> Three:
 def test_file_truncated_inside_a_frame_is_damage(three: Three) -> None:
     assert len(three.whole) == three.ends[-1]
     for size in range(len(three.whole)):
-        kept = sum(end <= size for end in three.ends[1:])
+        intact = sum(end <= size for end in three.ends[1:])
         if size in (0, *three.ends):  # as after a crash before more was written
-            assert indexes(three.reopen(three.whole[:size])) == list(range(1, 2 * kept + 1))
+            assert indexes(three.reopen(three.whole[:size])) == list(range(1, 2 * intact + 1))
             continue
         with pytest.raises(LogDamaged) as caught:
             three.reopen(three.whole[:size])
         assert (caught.value.file, caught.value.offset) == (three.path, three.last_end(size))
-        assert caught.value.whole_index == 2 * kept
+        assert caught.value.whole_index == 2 * intact
         assert three.disk.read(three.path) == three.whole[:size]
 
 
@@ -143,15 +143,15 @@ def test_a_torn_write_that_lost_any_of_its_sectors_is_cut(three: Three) -> None:
     start, end = three.ends[2], three.ends[3]
     sectors = list(range(start // 512, (end - 1) // 512 + 1))
     assert len(sectors) >= 3
-    for kept in range(2 ** len(sectors) - 1):
+    for mask in range(2 ** len(sectors) - 1):
         data = bytearray(three.whole[:start]) + bytes(4096)
         for position, sector in enumerate(sectors):
-            if kept >> position & 1:
+            if mask >> position & 1:
                 low, high = max(start, sector * 512), min(end, sector * 512 + 512)
                 data[low:high] = three.whole[low:high]
         recovered = three.reopen(data)
         assert indexes(recovered) == [1, 2, 3, 4]
-        assert (recovered.torn is None) == (kept == 0)
+        assert (recovered.torn is None) == (mask == 0)
 
 
 def test_trailing_garbage_is_truncated_and_reported(three: Three) -> None:
@@ -437,9 +437,9 @@ def test_a_directory_that_can_not_be_written_is_refused_by_name() -> None:
             cwd=Path(__file__).parents[4],
         )
         assert outcome.stderr == ""
-        told = outcome.stdout.splitlines()
-        assert len(told) == len(directories)
-        for directory, line in zip(directories, told, strict=True):
+        lines = outcome.stdout.splitlines()
+        assert len(lines) == len(directories)
+        for directory, line in zip(directories, lines, strict=True):
             assert str(directory) in line
             assert "Permission denied" in line
     finally:

@@ -60,8 +60,8 @@ async def test_repair_drops_everything_after_the_damage(tmp_path: Path) -> None:
     path.write_bytes(data)
     store = open_or_repair(tmp_path, "mesh", "a", others=True, is_first=False)
     await store.close()
-    kept = len(store.stored.entries)
-    assert 2 < kept < 6
+    entry_count = len(store.stored.entries)
+    assert 2 < entry_count < 6
     path.write_bytes(b"")
     with pytest.raises(LogDamaged, match="the log was initialized, but is now empty or missing"):
         open_or_repair(tmp_path, "mesh", "a", others=False, is_first=False)  # no other voters are known
@@ -129,10 +129,10 @@ async def test_sole_voter_reports_the_loss_and_the_repair_command(tmp_path: Path
     with pytest.raises(LogDamaged, match=r"all entries after 7.*meshnode raft repair") as caught:
         open_or_repair(tmp_path / "raft", "mesh", node, others=True, is_first=False)  # the other nodes are not voters
     assert caught.value.whole_index == 7
-    told = meshnode("raft", "repair", str(tmp_path))
-    assert told.returncode == 1
-    assert "the log is intact up to index 7 of term 7" in told.stderr
-    assert "add --yes to accept the loss" in told.stderr
+    result = meshnode("raft", "repair", str(tmp_path))
+    assert result.returncode == 1
+    assert "the log is intact up to index 7 of term 7" in result.stderr
+    assert "add --yes to accept the loss" in result.stderr
     done = meshnode("raft", "repair", str(tmp_path), "--yes", "--json")
     assert done.returncode == 0
     assert json.loads(done.stdout)["aside"] == str(path.parent.with_name("log.damaged-1"))

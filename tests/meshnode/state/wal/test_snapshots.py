@@ -58,30 +58,30 @@ def test_any_part_can_be_read_for_streaming() -> None:
 
 def test_older_local_snapshot_does_not_replace_the_leaders() -> None:
     snapshots = store(SimulatedDisk())
-    coming = Description(9, 2, b"voters")
-    snapshots.receive(coming, 0, b"newer")
-    snapshots.adopt(coming)
+    incoming = Description(9, 2, b"voters")
+    snapshots.receive(incoming, 0, b"newer")
+    snapshots.adopt(incoming)
     assert content(snapshots.save(Description(5, 1), [b"older"])) == b"older"
-    assert content(snapshots.find(coming)) == b"newer"
+    assert content(snapshots.find(incoming)) == b"newer"
 
 
 def test_a_streamed_snapshot_counts_only_once_adopted() -> None:
     disk = SimulatedDisk()
     snapshots = store(disk)
     snapshots.save(Description(5, 1), [b"older"])
-    coming = Description(9, 2, b"voters")
-    snapshots.receive(coming, 0, b"abandoned")
-    snapshots.receive(coming, 0, b"first ")
-    snapshots.receive(coming, 6, b"second")
+    incoming = Description(9, 2, b"voters")
+    snapshots.receive(incoming, 0, b"abandoned")
+    snapshots.receive(incoming, 0, b"first ")
+    snapshots.receive(incoming, 6, b"second")
     with pytest.raises(AssertionError):
-        snapshots.receive(coming, 99, b"a gap")
+        snapshots.receive(incoming, 99, b"a gap")
     assert content(store(disk).load()) == b"older"
     snapshots = store(disk)
     snapshots.load()
-    snapshots.receive(coming, 0, b"first ")
-    snapshots.receive(coming, 6, b"second")
-    assert content(snapshots.adopt(coming)) == b"first second"
-    assert snapshots.find(coming) is snapshots.newest
+    snapshots.receive(incoming, 0, b"first ")
+    snapshots.receive(incoming, 6, b"second")
+    assert content(snapshots.adopt(incoming)) == b"first second"
+    assert snapshots.find(incoming) is snapshots.newest
     assert snapshots.find(Description(9, 3, b"voters")) is None
     assert content(store(disk).load()) == b"first second"
 
