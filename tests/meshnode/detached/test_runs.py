@@ -163,7 +163,7 @@ async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: 
     await until(lambda: len(lab.nodes["a"].members()) == 2)
     monkeypatch.setattr(inputs, "CHUNK_BYTES", 200)
     monkeypatch.setattr(inputs, "MAX_INPUT_BYTES", 1 << 20)
-    for given, error, message in [
+    for arguments, error, message in [
         ({"program": "ecko"}, UnknownMethod, "no node has the program 'ecko'"),
         ({"metric": "nope"}, UnknownMethod, "no metric 'nope'"),
         ({"metric": lambda *_: 1}, InvalidInput, "only in this process"),
@@ -176,7 +176,7 @@ async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: 
         ({"on_row": print}, InvalidInput, "no option 'on_row'"),
     ]:
         with pytest.raises(error, match=message):
-            await runs.evaluate(**{"program": "echo", "examples": EXAMPLES, **given})
+            await runs.evaluate(**{"program": "echo", "examples": EXAMPLES, **arguments})
     with pytest.raises(InvalidInput, match="nope"):
         await runs.optimize("echo", EXAMPLES, strategy="nope")
     await lab.nodes["b"].detached.store.call(

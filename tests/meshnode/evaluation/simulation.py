@@ -131,8 +131,8 @@ class Simulation:
             self.clock.call_at(worker.paused_until, lambda: self._end(send, worker))
             return
         worker.running.discard(send.call)
-        by_chance = self.rng.random() < self.faults.crash and self.crashes[send.index] < 2
-        if send.index in self.poison or by_chance:
+        random_crash = self.rng.random() < self.faults.crash and self.crashes[send.index] < 2
+        if send.index in self.poison or random_crash:
             self.crashes[send.index] += 1
             self._fail(send, Failure.BROKE, WorkerCrashed("signal 11"))
             return
@@ -165,7 +165,7 @@ class Simulation:
     def _die(self, worker: Worker) -> None:
         worker.alive = False
         for call in sorted(worker.running):
-            if self.rng.random() < 0.5:  # the link's end is noticed at once, or only by gossip or timeout
+            if self.rng.random() < 0.5:  # the disconnect is detected immediately, or only by gossip or timeout
                 self._fail(self.sent[call], Failure.UNREACHED, Unreachable("link broke"))
         worker.running.clear()
         self.clock.call_later(self.rng.uniform(0.5, 5.0), lambda: self._found_dead(worker))

@@ -28,14 +28,14 @@ async def test_an_evaluation_that_was_refused_is_not_shown_and_one_that_ran_is()
 
 
 def test_failed_evaluation_is_shown_with_its_reason():
-    under_way = ActiveEvaluations()
+    active = ActiveEvaluations()
     some = Progress(done=3, total=9, score=0.0, failed=0, retries=0, rate=1.0, seconds=3.0, seconds_left=6.0, nodes={})
 
     def fail():
-        with under_way.watch("echo", None) as note:
+        with active.watch("echo", None) as note:
             note(some)
             raise InvalidInput("line 4 is no JSON")
 
     with pytest.raises(InvalidInput):
         fail()
-    assert [(one["state"], one["why"]) for one in under_way.describe()] == [("failed", "line 4 is no JSON")]
+    assert [(one["state"], one["why"]) for one in active.describe()] == [("failed", "line 4 is no JSON")]

@@ -12,7 +12,7 @@ from meshnode.models.advertisements import GetOffers, NodeOffers, Offer
 from meshnode.models.limits.spend_records import SpendTotal
 
 
-async def told(*sums: SpendTotal) -> dict[str, Any]:
+async def report_for(*sums: SpendTotal) -> dict[str, Any]:
     """The machine-readable cost report."""
 
     async def request(_: str, question: Any, *, timeout_s: float) -> Any:
@@ -30,13 +30,13 @@ async def told(*sums: SpendTotal) -> dict[str, Any]:
 
 
 async def test_unknown_price_is_not_reported_as_zero() -> None:
-    spent = await told(SpendTotal("r1", calls=12, prompt=80, completion=20, money=0, unpriced=12))
+    spent = await report_for(SpendTotal("r1", calls=12, prompt=80, completion=20, money=0, unpriced=12))
     assert spent == {"usd": 0, "calls": 12, "prompt_tokens": 80, "completion_tokens": 20, "unpriced_calls": 12}
     assert format_spend(spent) == "the price is not known, 12 calls, 100 tokens"
 
 
 async def test_known_costs_are_reported() -> None:
-    spent = await told(SpendTotal("r1", 2, 80, 20, 500_000_000, 0), SpendTotal("r1", 3, 0, 0, 0, 3))
+    spent = await report_for(SpendTotal("r1", 2, 80, 20, 500_000_000, 0), SpendTotal("r1", 3, 0, 0, 0, 3))
     assert format_spend(spent) == "0.50 USD and 3 calls without a known price, 5 calls, 100 tokens"
-    free = {"usd": 0.0, "calls": 1, "prompt_tokens": 1, "completion_tokens": 1}  # as earlier releases kept it
+    free = {"usd": 0.0, "calls": 1, "prompt_tokens": 1, "completion_tokens": 1}  # as earlier releases stored it
     assert format_spend(free) == "0.00 USD, 1 calls, 2 tokens"

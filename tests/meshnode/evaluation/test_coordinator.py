@@ -144,12 +144,12 @@ async def test_straggler_stops_the_reading_at_the_window() -> None:
             read += 1
             yield {"n": n, "answer": ""}
 
-    go_on = asyncio.Event()
+    resume = asyncio.Event()
     mesh, nodes = mesh_of(1, lambda inputs: {"answer": ""})
 
     async def hold_the_first(task: RunTask) -> TaskReply:
         if unpack(task.example)["n"] == 0:
-            await go_on.wait()
+            await resume.wait()
         return await nodes[0].run(task)
 
     nodes[0].answer = hold_the_first
@@ -163,23 +163,23 @@ async def test_straggler_stops_the_reading_at_the_window() -> None:
         await asyncio.sleep(0)
     assert finished == []
     assert read <= 200 + 2 * 64, "a batch in hand and one in the thread"
-    go_on.set()
+    resume.set()
     assert (await work).examples == 1500
     assert finished == list(range(1500))
 
 
 async def test_iterator_that_blocks_does_not_hold_up_the_loop() -> None:
-    go_on = threading.Event()
+    resume = threading.Event()
 
     def source() -> Iterator[dict[str, Any]]:
         yield {"n": 0, "answer": "0"}
-        assert go_on.wait(60)
+        assert resume.wait(60)
         yield {"n": 1, "answer": "2"}
 
     mesh, _ = mesh_of(1, double)
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", source()))
     await asyncio.sleep(0)  # the loop runs while the source blocks, or this never ends
-    go_on.set()
+    resume.set()
     assert (await work).score == 100.0
 
 
@@ -252,11 +252,11 @@ async def test_cancelled_evaluation_leaves_nothing_running() -> None:
 def test_metric_that_ends_after_its_evaluation_and_loop_are_gone_harms_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    started, go_on = threading.Event(), threading.Event()
+    started, resume = threading.Event(), threading.Event()
 
     def slow(example: Any, prediction: Any) -> float:
         started.set()
-        assert go_on.wait(60)
+        assert resume.wait(60)
         return 1.0
 
     async def give_up() -> None:
@@ -268,7 +268,7 @@ def test_metric_that_ends_after_its_evaluation_and_loop_are_gone_harms_nothing(
             await work
 
     asyncio.run(give_up())
-    go_on.set()
+    resume.set()
     for thread in threading.enumerate():
         if thread.name.startswith("metric"):
             thread.join(60)
@@ -276,11 +276,11 @@ def test_metric_that_ends_after_its_evaluation_and_loop_are_gone_harms_nothing(
 
 
 async def test_progress_is_reported_until_the_end() -> None:
-    told: list[Progress] = []
+    updates: list[Progress] = []
     mesh, _ = mesh_of(2, double, delay_s=0.002)
-    result = await evaluate(as_mesh(mesh), "qa", examples(300), on_progress=told.append)
-    assert [progress.done for progress in told] == sorted(progress.done for progress in told)
-    last = told[-1]
+    result = await evaluate(as_mesh(mesh), "qa", examples(300), on_progress=updates.append)
+    assert [progress.done for progress in updates] == sorted(progress.done for progress in updates)
+    last = updates[-1]
     assert (last.done, last.total, last.failed, last.seconds_left) == (300, 300, result.failed, 0.0)
     assert last.nodes == result.nodes
     assert last.score == result.score
@@ -311,18 +311,18 @@ async def test_misconfigured_node_is_reported_and_does_not_affect_the_score() ->
     assert rows(result) == rows(alone)
     assert result.nodes == {"good": 200}
     assert sum(bad.seen.values()) < 30, "it is probed now and then"
-    [said] = [entry["event"] for entry in logs if "bad fails where good succeeds" in entry["event"]]
-    assert said.endswith("LMUnsupportedModelError: model 'tiny' not found")
+    [message] = [entry["event"] for entry in logs if "bad fails where good succeeds" in entry["event"]]
+    assert message.endswith("LMUnsupportedModelError: model 'tiny' not found")
 
 
 async def test_failure_on_all_nodes_fails_each_row_without_retries() -> None:
     class LMAuthError(Exception):
         """As above."""
 
-    def refused(_: dict[str, Any]) -> Any:
+    def rejects(_: dict[str, Any]) -> Any:
         raise LMAuthError("no such key")
 
-    nodes = [Node(name, {"qa": refused}, 2, delay_s=0.001) for name in "ab"]
+    nodes = [Node(name, {"qa": rejects}, 2, delay_s=0.001) for name in "ab"]
     result = await evaluate(as_mesh(MeshStandIn(Node("caller", {}, 0), *nodes)), "qa", examples(100))
     assert {row.error.type for row in result.results if row.error} == {"LMAuthError"}
     assert result.failed == 100

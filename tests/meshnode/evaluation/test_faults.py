@@ -107,7 +107,7 @@ async def test_peers_that_come_back_finish_what_this_process_can_not_do() -> Non
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(120)))
     await until(lambda: sum(nodes[0].seen.values()) > 10)
     mesh.kill(nodes[0])
-    await until(lambda: mesh.own.seen)  # it was asked, and has no such program
+    await until(lambda: mesh.own.seen)  # it received a request, and has no such program
     mesh.become(nodes[0], "alive")
     result = await work
     assert result.nodes == {"n0": 120}
@@ -142,9 +142,9 @@ async def test_distributed_without_peers_says_so() -> None:
 
 
 async def test_unknown_program_on_a_single_node_is_not_reported_as_missing_peers() -> None:
-    with pytest.raises(UnknownMethod) as refused:
+    with pytest.raises(UnknownMethod) as raised:
         await evaluate(as_mesh(MeshStandIn(Node("only", {"qa": double}, 2))), "qb", examples(1))
-    assert str(refused.value) == "only has no program 'qb'"
+    assert str(raised.value) == "only has no program 'qb'"
 
 
 async def test_a_node_that_can_not_build_the_program_is_named_in_the_result() -> None:
@@ -173,7 +173,7 @@ async def test_program_that_kills_its_workers_is_one_failed_row() -> None:
     mesh, nodes = mesh_of(3, double)
 
     def crashing(node: Node) -> Any:
-        async def answer(task: RunTask) -> TaskReply:
+        async def respond(task: RunTask) -> TaskReply:
             if unpack(task.example)["n"] == 5:
                 raise WorkerCrashed("the worker died of signal 9")
             if unpack(task.example)["n"] == 6:
@@ -181,7 +181,7 @@ async def test_program_that_kills_its_workers_is_one_failed_row() -> None:
                 raise MeshTimeout("the task ran longer than 1 s")
             return await node.run(task)
 
-        return answer
+        return respond
 
     for node in nodes:
         node.answer = crashing(node)
@@ -219,10 +219,10 @@ async def test_result_reports_mixed_app_versions() -> None:
     mesh, nodes = mesh_of(2, double)
 
     def of_version(node: Node, version: str) -> Any:
-        async def answer(task: RunTask) -> TaskReply:
+        async def respond(task: RunTask) -> TaskReply:
             return msgspec.structs.replace(await node.run(task), version=version)
 
-        return answer
+        return respond
 
     nodes[0].answer = of_version(nodes[0], "v1")
     nodes[1].answer = of_version(nodes[1], "v1")
@@ -288,7 +288,7 @@ async def test_rejected_input_fails_its_row_immediately() -> None:
 
 async def test_overload_never_fails_a_row() -> None:
     mesh, nodes = mesh_of(2, double, delay_s=0.001)
-    nodes[0].queue = -2  # says 4 slots, takes 2
+    nodes[0].queue = -2  # advertises 4 slots, accepts 2
     result = await evaluate(as_mesh(mesh), "qa", examples(100))
     assert result.examples == 100
     assert result.failed == sum(n % 7 == 3 for n in range(100))
@@ -307,7 +307,7 @@ async def test_silent_node_is_hedged_and_costs_no_example() -> None:
     result = await evaluate(as_mesh(mesh), "qa", examples(100))
     assert result.nodes == {"n1": 100}
     assert result.hedges > 0
-    assert nodes[0].running == 0, "what nobody waits for is cancelled"
+    assert nodes[0].running == 0, "abandoned tasks are cancelled"
 
 
 async def test_example_lost_with_many_nodes_ends_the_evaluation_and_is_never_scored() -> None:

@@ -72,16 +72,16 @@ async def test_stopped_run_is_resumed_without_repeating_what_it_finished(runs: R
     partial = await work
     run_id = journal.run_id
     assert runs.load_run(run_id).state == "stopped"
-    kept = {row.index for row in runs.load_finished(run_id, limit=1000)}
-    assert kept == {row.index for row in partial.results} == set(range(100))
+    stored = {row.index for row in runs.load_finished(run_id, limit=1000)}
+    assert stored == {row.index for row in partial.results} == set(range(100))
 
     again, nodes_again = mesh_of(2, answer)
     resumed = await evaluate(as_mesh(again), "qa", examples(200), run=resume_run(runs, run_id, "qa", metric="exact"))
     ran = nodes_again[0].seen + nodes_again[1].seen
-    assert set(ran) == set(range(200)) - kept
+    assert set(ran) == set(range(200)) - stored
     assert resumed.resumed == 100
-    whole, _ = mesh_of(1, answer)
-    uninterrupted = await evaluate(as_mesh(whole), "qa", examples(200))
+    reference_mesh, _ = mesh_of(1, answer)
+    uninterrupted = await evaluate(as_mesh(reference_mesh), "qa", examples(200))
     assert [row[:3] for row in rows(resumed)] == [row[:3] for row in rows(uninterrupted)]
     assert resumed.score == uninterrupted.score
     run = runs.load_run(run_id)
@@ -102,8 +102,8 @@ async def test_finished_run_resumed_again_runs_nothing(runs: Runs) -> None:
 
 
 def test_run_with_lone_surrogates_in_its_names_is_resumed(runs: Runs) -> None:
-    begun = start_run(runs, "half \ud83d", metric="\ud83d", run_id="mine")
-    assert resume_run(runs, "mine", "half \ud83d", metric="\ud83d").run_id == begun.run_id
+    run = start_run(runs, "half \ud83d", metric="\ud83d", run_id="mine")
+    assert resume_run(runs, "mine", "half \ud83d", metric="\ud83d").run_id == run.run_id
 
 
 async def test_resuming_with_other_data_or_another_metric_is_refused(runs: Runs) -> None:
@@ -113,7 +113,7 @@ async def test_resuming_with_other_data_or_another_metric_is_refused(runs: Runs)
     with pytest.raises(InvalidInput, match="example 0 differs from the one this run evaluated"):
         await evaluate(as_mesh(mesh), "qa", other, run=resume_run(runs, "mine", "qa", metric="exact"))
     left = runs.load_run("mine")
-    assert (left.state, left.summary["examples"]) == ("done", 5), "what was refused changes nothing"
+    assert (left.state, left.summary["examples"]) == ("done", 5), "a rejected resume changes nothing"
     tuned = runs.create_run("qa", kind="optimisation").run_id
     runs.end_run(tuned, "done", {"score": 75.0})
     with pytest.raises(InvalidInput, match=f"run {tuned} is of kind 'optimisation'"):
@@ -153,17 +153,17 @@ async def test_rows_are_reported_only_when_durable_and_a_slow_disk_enlarges_batc
 ) -> None:
     disk = Disk(runs, monkeypatch)
     mesh, nodes = mesh_of(1, answer)
-    told: list[Row] = []
+    reported: list[Row] = []
     work = asyncio.ensure_future(
-        evaluate(as_mesh(mesh), "qa", examples(30), on_row=told.append, run=start_run(runs, "qa", metric="exact"))
+        evaluate(as_mesh(mesh), "qa", examples(30), on_row=reported.append, run=start_run(runs, "qa", metric="exact"))
     )
     async with asyncio.timeout(60):
         while sum(nodes[0].seen.values()) < 30 or nodes[0].running:  # noqa: ASYNC110 - plain facts of the stand-in
             await asyncio.sleep(0)
-    assert told == []
+    assert reported == []
     disk.go_on.set()
     await work
-    assert [row.index for row in told] == list(range(30))
+    assert [row.index for row in reported] == list(range(30))
     assert len(disk.groups) <= 3
     assert sum(disk.groups) == 30
 
@@ -244,10 +244,10 @@ COORDINATOR = textwrap.dedent(
 @pytest.mark.parametrize("kind", ["sqlite", "files"])
 def test_killed_coordinator_resumes_without_repeating_finished_examples(kind: str, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/r.db" if kind == "sqlite" else f"file://{tmp_path}/r"
-    asked = tmp_path / "asked"
+    call_log = tmp_path / "asked"
     ended: list[tuple[set[int], Counter[int]]] = []  # rows reported by each killed coordinator, and all requests
     for kill_after in (50, 150, None):
-        command = [sys.executable, "-c", COORDINATOR, url, "mine", str(asked), "400", "300" if kill_after else "400"]
+        command = [sys.executable, "-c", COORDINATOR, url, "mine", str(call_log), "400", "300" if kill_after else "400"]
         coordinator = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT)
         assert coordinator.stdout is not None
         lines: list[str] = []
@@ -257,14 +257,14 @@ def test_killed_coordinator_resumes_without_repeating_finished_examples(kind: st
                 os.kill(coordinator.pid, signal.SIGKILL)
         coordinator.wait(60)
         coordinator.stdout.close()
-        told = {int(line) for line in lines if line.strip().isdecimal()}
-        ended.append((told, Counter(int(n) for n in asked.read_text().split())))
+        reported = {int(line) for line in lines if line.strip().isdecimal()}
+        ended.append((reported, Counter(int(n) for n in call_log.read_text().split())))
     assert lines[-1].strip() == "score 100.0"
     requests = ended[-1][1]
     assert set(requests) == set(range(400))
-    for told, asked_then in ended[:-1]:
-        assert 50 <= len(told) < 400, "it was killed in mid-run"
-        assert all(requests[n] == asked_then[n] for n in told), "what was told is never asked again"
+    for reported, requests_at_kill in ended[:-1]:
+        assert 50 <= len(reported) < 400, "it was killed in mid-run"
+        assert all(requests[n] == requests_at_kill[n] for n in reported), "reported rows are never run again"
     # In-flight and uncommitted examples are repeated; how many depends on disk speed.
     assert sum(requests.values()) < 3 * 300
 
@@ -272,10 +272,10 @@ def test_killed_coordinator_resumes_without_repeating_finished_examples(kind: st
 async def test_evaluation_opens_starts_and_resumes_runs_by_url_and_id(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/r.db"
     mesh, nodes = mesh_of(1, answer)
-    told: list[Progress] = []
-    first = await evaluate(as_mesh(mesh), "qa", examples(5), runs=url, on_progress=told.append)
+    updates: list[Progress] = []
+    first = await evaluate(as_mesh(mesh), "qa", examples(5), runs=url, on_progress=updates.append)
     assert first.run
-    assert {progress.run for progress in told} == {first.run}, "known from the start, to resume by"
+    assert {progress.run for progress in updates} == {first.run}, "known from the start, to resume by"
     assert first.to_json()["run"] == first.run
     again = await evaluate(as_mesh(mesh), "qa", examples(5), runs=url, run=first.run)
     assert again.resumed == 5
@@ -322,21 +322,21 @@ async def test_stored_row_includes_its_inputs_and_duration(runs: Runs) -> None:
     mesh, _ = mesh_of(2, answer)
     result = await evaluate(mesh, "qa", examples(5), metric="exact", runs=runs)
     assert result.run is not None
-    kept = [to_stored_row(finished) for finished in runs.load_finished(result.run)]
-    assert [row.example for row in kept] == examples(5)
-    assert [row.prediction and row.prediction["answer"] for row in kept] == ["0", "2", "4", None, "8"]
-    assert kept[3].error is not None
-    assert "no answer to 3" in kept[3].error.message
-    assert all(time.time() - 60 < row.at <= time.time() for row in kept)
+    stored = [to_stored_row(finished) for finished in runs.load_finished(result.run)]
+    assert [row.example for row in stored] == examples(5)
+    assert [row.prediction and row.prediction["answer"] for row in stored] == ["0", "2", "4", None, "8"]
+    assert stored[3].error is not None
+    assert "no answer to 3" in stored[3].error.message
+    assert all(time.time() - 60 < row.at <= time.time() for row in stored)
 
 
 def test_row_from_the_first_release_is_readable() -> None:
     # [prediction, node, error], as that release packed it.
     outcome = msgspec.msgpack.encode([pack({"answer": "x"}), "node-1", ["ValueError", "no", "…"]])
-    kept = to_stored_row(Finished(3, b"d", 0.5, True, outcome))
-    assert (kept.index, kept.score, kept.prediction, kept.node) == (3, 0.5, {"answer": "x"}, "node-1")
-    assert kept.error == TaskError("ValueError", "no", "…")
-    assert kept.example is None
+    stored = to_stored_row(Finished(3, b"d", 0.5, True, outcome))
+    assert (stored.index, stored.score, stored.prediction, stored.node) == (3, 0.5, {"answer": "x"}, "node-1")
+    assert stored.error == TaskError("ValueError", "no", "…")
+    assert stored.example is None
 
 
 async def test_explicitly_saved_run_records_its_owner(tmp_path: Path) -> None:

@@ -99,25 +99,25 @@ class Fair:
             host.line.append((call, len(host.line) + 1))
         else:
             self.refusals += 1
-            refused = self.plan.failed(call, Failure.REFUSED, Overloaded("full"), retry_after_ticks=5)
-            self._perform(refused)
+            effects = self.plan.failed(call, Failure.REFUSED, Overloaded("full"), retry_after_ticks=5)
+            self._perform(effects)
 
-    def _begin(self, call: int, host: Host, in_line: int) -> None:
+    def _begin(self, call: int, host: Host, queue_position: int) -> None:
         host.running += 1
         ran_s = host.service_s * self._rng.uniform(0.9, 1.1)
-        self.clock.call_later(ran_s, lambda: self._end(call, host, in_line, ran_s))
+        self.clock.call_later(ran_s, lambda: self._end(call, host, queue_position, ran_s))
 
-    def _end(self, call: int, host: Host, in_line: int, ran_s: float) -> None:
+    def _end(self, call: int, host: Host, queue_position: int, ran_s: float) -> None:
         host.running -= 1
         while host.line and host.running < host.slots:
-            waited, place = host.line.popleft()
+            waited, position = host.line.popleft()
             if waited in self._sent:
-                self._begin(waited, host, place)
-        self.clock.call_later(self._way(host), lambda: self._answer(call, in_line, ran_s))
+                self._begin(waited, host, position)
+        self.clock.call_later(self._way(host), lambda: self._answer(call, queue_position, ran_s))
 
-    def _answer(self, call: int, in_line: int, ran_s: float) -> None:
+    def _answer(self, call: int, queue_position: int, ran_s: float) -> None:
         if call in self._sent:
-            self._perform(self.plan.answered(call, self.clock.now - self._sent[call][0], in_line, ran_s))
+            self._perform(self.plan.answered(call, self.clock.now - self._sent[call][0], queue_position, ran_s))
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_prefetch_grows_when_a_queued_task_finds_a_free_slot() -> None:
     assert node.full == 4
     for _ in range(20):
         node.answered(0.9, 0, 0.1, queued=True)
-    assert node.full == 6, "three begin there in 0.14 s, the shortest way; what took longer waited here"
+    assert node.full == 6, "three start within the minimum round trip of 0.14 s; any longer time was local queueing"
     node.see(2, 0, ready=True)
     assert node.full == 6
     for _ in range(20):

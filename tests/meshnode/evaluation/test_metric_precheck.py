@@ -59,5 +59,5 @@ def test_partly_empty_answers_are_reported() -> None:
     [("True", True, "bool"), ("7", 7, "number"), ("[1]", [1], "json"), ("True", False, None), ("a", "a", None)],
 )
 def test_type_mismatch_suggests_a_conversion(wanted, came, kind):
-    told = type_mismatch({"spam": wanted}, {"reasoning": "so", "spam": came})
-    assert told is None if kind is None else f"--map spam:{kind}=spam" in told
+    message = type_mismatch({"spam": wanted}, {"reasoning": "so", "spam": came})
+    assert message is None if kind is None else f"--map spam:{kind}=spam" in message

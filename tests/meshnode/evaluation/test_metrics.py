@@ -15,8 +15,8 @@ from meshnode.evaluation.metric_arguments import Fields
 from meshnode.evaluation.metrics import METRICS, choice, contains, exact, f1, find, number, score, semantic, semantic_by
 
 
-def pair(right: Any, given: Any) -> tuple[Fields, Fields]:
-    return Fields(answer=right, question="?"), Fields(answer=given)
+def pair(right: Any, predicted: Any) -> tuple[Fields, Fields]:
+    return Fields(answer=right, question="?"), Fields(answer=predicted)
 
 
 @pytest.mark.parametrize(
@@ -108,8 +108,8 @@ def test_f1(right: Any, given: Any, value: float) -> None:
 def test_semantic_orders_near_and_far() -> None:
     right = "a parser for command line options"
     same, near, related, far = (
-        semantic(*pair(right, given))
-        for given in (
+        semantic(*pair(right, predicted))
+        for predicted in (
             "A parser for command-line options!".replace("-", " "),
             "parses options of the command line",
             "reads arguments given on the command line",
@@ -181,16 +181,16 @@ def test_wrong_answer_type_is_reported() -> None:
 
 
 def test_semantic_by_embeddings_takes_the_nearest_right_answer() -> None:
-    asked: list[Sequence[str]] = []
+    requests: list[Sequence[str]] = []
 
     def embed(texts: Sequence[str]) -> Sequence[Sequence[float]]:
-        asked.append(texts)
+        requests.append(texts)
         return [{"warm": (1.0, 1.0), "hot": (0.0, 1.0), "cold": (0.0, -1.0)}[text] for text in texts]
 
     metric = semantic_by(embed)
     assert metric(*pair(["hot", "cold"], "warm")) == pytest.approx(0.5**0.5)
     assert metric(*pair("cold", "warm")) == 0.0, "never below 0"
-    assert asked[0] == ["warm", "hot", "cold"], "one request"
+    assert requests[0] == ["warm", "hot", "cold"], "one request"
 
 
 texts = st.text(alphabet="ab c.É1", max_size=12)

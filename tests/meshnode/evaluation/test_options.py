@@ -24,11 +24,11 @@ def mesh():
 
 @pytest.mark.parametrize(("given", "options", "said"), WRONG)
 def test_client_rejects_invalid_arguments_with_advice(mesh, given, options, said):
-    for ask in (mesh.evaluate, mesh.optimize):
-        with pytest.raises(meshnode.InvalidInput) as refused:
-            ask(*given, **options)
-        assert str(refused.value).startswith(said)
-        assert "\n" not in str(refused.value)
+    for method in (mesh.evaluate, mesh.optimize):
+        with pytest.raises(meshnode.InvalidInput) as raised:
+            method(*given, **options)
+        assert str(raised.value).startswith(said)
+        assert "\n" not in str(raised.value)
 
 
 BOTH = [
@@ -69,10 +69,10 @@ TO_OPTIMIZE = [
     ],
 )
 def test_invalid_option_is_rejected_immediately(mesh, ask, options, said):
-    with pytest.raises(meshnode.InvalidInput) as refused:
+    with pytest.raises(meshnode.InvalidInput) as raised:
         getattr(mesh, ask)("reverse", DATA, **options)
-    assert str(refused.value).startswith(said)
-    assert "\n" not in str(refused.value)
+    assert str(raised.value).startswith(said)
+    assert "\n" not in str(raised.value)
 
 
 def test_default_values_may_be_passed_explicitly(mesh):
@@ -100,18 +100,18 @@ def test_state_is_accepted_in_every_supported_format(mesh, tmp_path):
     (tmp_path / "state.json").write_text('{"variables": {}}')
     for state in ({"variables": {}}, b'{"variables": {}}', tmp_path / "state.json", str(tmp_path / "state.json")):
         assert mesh.evaluate("reverse", DATA, state=state).failed == 0
-    for state, said in (
+    for state, message in (
         (tmp_path / "none.json", "none.json: No such file"),
         ({"a": object()}, "must be JSON-serializable"),
     ):
-        with pytest.raises(meshnode.InvalidInput, match=said):
+        with pytest.raises(meshnode.InvalidInput, match=message):
             mesh.evaluate("reverse", DATA, state=state)
 
 
 async def test_node_validates_arguments_like_the_client():
     async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
-        for given, options, said in WRONG:
-            for ask in (node.evaluate, node.optimize):
-                with pytest.raises(meshnode.InvalidInput) as refused:
-                    await ask(*given, **options)
-                assert str(refused.value).startswith(said)
+        for arguments, options, message in WRONG:
+            for method in (node.evaluate, node.optimize):
+                with pytest.raises(meshnode.InvalidInput) as raised:
+                    await method(*arguments, **options)
+                assert str(raised.value).startswith(message)

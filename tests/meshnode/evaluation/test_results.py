@@ -97,12 +97,12 @@ def test_rate_follows_the_last_seconds_and_leaves_out_what_was_resumed() -> None
     for index in range(50):
         tally.accept(Row(index, 1.0))
     assert tally.progress(0.0, 100, 0).seconds_left is None
-    told: Any = None
+    progress: Any = None
     for second in range(1, 26):  # one a second
         tally.accept(Row(49 + second, 0.0))
-        told = tally.progress(float(second), 100, 0)
-    assert told.rate == pytest.approx(1.0)
-    assert told.seconds_left == pytest.approx(25.0)
-    assert told.done == 75
-    assert told.score == pytest.approx(66.67)
+        progress = tally.progress(float(second), 100, 0)
+    assert progress.rate == pytest.approx(1.0)
+    assert progress.seconds_left == pytest.approx(25.0)
+    assert progress.done == 75
+    assert progress.score == pytest.approx(66.67)
     assert tally.progress(26.0, None, 0).seconds_left is None

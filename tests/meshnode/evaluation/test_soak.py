@@ -21,9 +21,9 @@ def test_every_example_is_counted_once_under_many_seeds() -> None:
             seed, fleet(rng.randrange(1, 12), slots=rng.randrange(1, 9)), 200, faults, poison=poison
         )
         simulation.run(until_s=100_000.0)
-        told = f"seed {seed}, {faults}"
-        assert not simulation.stopped, told
-        assert not simulation.twice, told
-        assert set(simulation.outcomes) == set(range(200)), told
+        context = f"seed {seed}, {faults}"
+        assert not simulation.stopped, context
+        assert not simulation.twice, context
+        assert set(simulation.outcomes) == set(range(200)), context
         for index, outcome in simulation.outcomes.items():
-            assert isinstance(outcome, Fail if index in poison else Count), told
+            assert isinstance(outcome, Fail if index in poison else Count), context

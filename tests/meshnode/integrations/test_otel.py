@@ -64,10 +64,10 @@ async def test_a_collector_gets_the_spans_with_their_ids(collector: Collector, m
     sent: dict[str, Any] = {}
     for body in collector.bodies:
         for group in ExportTraceServiceRequest.FromString(body).resource_spans:
-            told = {one.key: one.value.string_value for one in group.resource.attributes}
-            assert (told["service.name"], told["service.instance.id"]) == ("meshnode", "a")
+            attributes = {one.key: one.value.string_value for one in group.resource.attributes}
+            assert (attributes["service.name"], attributes["service.instance.id"]) == ("meshnode", "a")
             sent |= {span.span_id.hex(): span for scope in group.scope_spans for span in scope.spans}
-    assert len(ours) == 2  # asked and answered
+    assert len(ours) == 2  # the caller's span and the handler's
     for span in ours:
         got = sent[span.id]
         assert (got.name, got.trace_id.hex(), got.parent_span_id.hex()) == (span.name, span.trace, span.parent)
@@ -80,7 +80,7 @@ def test_a_call_to_a_model_keeps_the_names_and_types_of_the_conventions() -> Non
 
     from meshnode.integrations.otel import convert
 
-    told = {
+    attributes = {
         "gen_ai.operation.name": "chat",
         "gen_ai.request.model": "7",
         "gen_ai.request.stream": "true",
@@ -89,7 +89,7 @@ def test_a_call_to_a_model_keeps_the_names_and_types_of_the_conventions() -> Non
         "meshnode.program": "qa",
         "worker": "3",
     }
-    sent = convert(Span("a" * 32, "b" * 16, "", "chat small", "node", 1, 0.5, "", told), Resource.create())
+    sent = convert(Span("a" * 32, "b" * 16, "", "chat small", "node", 1, 0.5, "", attributes), Resource.create())
     assert sent.kind is SpanKind.CLIENT
     assert dict(sent.attributes or {}) == {
         "gen_ai.operation.name": "chat",

@@ -1,4 +1,4 @@
-"""Fixtures that remove chance and machine speed from routing decisions."""
+"""Fixtures that remove randomness and machine speed from routing decisions."""
 
 from __future__ import annotations
 

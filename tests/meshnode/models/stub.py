@@ -35,8 +35,8 @@ StubHandler = Callable[[RecordedRequest, Write], Awaitable[None]]  # writes a co
 
 
 class Stub:
-    def __init__(self, *ways: StubHandler, tls: ssl.SSLContext | None = None) -> None:
-        self._handlers = list(ways)
+    def __init__(self, *handlers: StubHandler, tls: ssl.SSLContext | None = None) -> None:
+        self._handlers = list(handlers)
         self._tls = tls
         self.asked: list[RecordedRequest] = []
         self.connections = 0
@@ -47,8 +47,8 @@ class Stub:
     def base(self) -> str:
         return f"http{'s' if self._tls else ''}://127.0.0.1:{self.port}/v1"
 
-    def answer_by(self, *ways: StubHandler) -> None:
-        self._handlers = list(ways)
+    def answer_by(self, *handlers: StubHandler) -> None:
+        self._handlers = list(handlers)
 
     async def __aenter__(self) -> Stub:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port, ssl=self._tls)
@@ -87,12 +87,12 @@ class Stub:
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
-        request, *lines = head.strip().split("\r\n")
-        method, path, _ = request.split(" ")
+        request_line, *lines = head.strip().split("\r\n")
+        method, path, _ = request_line.split(" ")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         body = await reader.readexactly(int(headers.get("content-length", "0")))
-        asked = RecordedRequest(method, path, headers, body, asyncio.Event())
-        self.asked.append(asked)
+        recorded = RecordedRequest(method, path, headers, body, asyncio.Event())
+        self.asked.append(recorded)
         handler = self._handlers.pop(0) if len(self._handlers) > 1 else self._handlers[0]
 
         async def write(text: bytes) -> None:
@@ -101,44 +101,44 @@ class Stub:
 
         self.in_flight += 1
         self.most_in_flight = max(self.most_in_flight, self.in_flight)
-        answering = asyncio.ensure_future(handler(asked, write))
+        responding = asyncio.ensure_future(handler(recorded, write))
         gone = asyncio.ensure_future(reader.read(1))  # a waiting client sends nothing, so this detects EOF
         try:
-            await asyncio.wait([answering, gone], return_when=asyncio.FIRST_COMPLETED)
-            if not answering.done():
-                asked.gone.set()
+            await asyncio.wait([responding, gone], return_when=asyncio.FIRST_COMPLETED)
+            if not responding.done():
+                recorded.gone.set()
                 return False
-            await answering
+            await responding
             return not writer.is_closing()
         finally:
             self.in_flight -= 1
-            answering.cancel()
+            responding.cancel()
             gone.cancel()
-            await asyncio.wait([answering, gone])
+            await asyncio.wait([responding, gone])
 
 
 def raw(text: bytes, *, then_close: bool = False) -> StubHandler:
     """Respond with raw bytes."""
 
-    async def way(_: RecordedRequest, write: Write) -> None:
+    async def handler(_: RecordedRequest, write: Write) -> None:
         await write(text)
         if then_close:
             raise ConnectionError
 
-    return way
+    return handler
 
 
 def whole(status: int, body: bytes | Mapping[str, Any], headers: Mapping[str, str] | None = None) -> StubHandler:
     """Respond with a fixed-length body, JSON unless `headers` override it."""
     text = body if isinstance(body, bytes) else json.dumps(body).encode()
-    told = {"content-type": "application/json", "content-length": str(len(text)), **(headers or {})}
-    return raw(f"HTTP/1.1 {status} X\r\n".encode() + _lines(told) + b"\r\n" + text)
+    all_headers = {"content-type": "application/json", "content-length": str(len(text)), **(headers or {})}
+    return raw(f"HTTP/1.1 {status} X\r\n".encode() + _lines(all_headers) + b"\r\n" + text)
 
 
 def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> StubHandler:
     """Respond with server-sent events; strings are sent verbatim. `end=b""` disconnects mid-stream."""
 
-    async def way(_: RecordedRequest, write: Write) -> None:
+    async def handler(_: RecordedRequest, write: Write) -> None:
         head = {"content-type": "text/event-stream; charset=utf-8", "transfer-encoding": "chunked"}
         await write(b"HTTP/1.1 200 OK\r\n" + _lines(head) + b"\r\n")
         for one in data:
@@ -149,7 +149,7 @@ def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> StubH
             raise ConnectionError
         await write(end)
 
-    return way
+    return handler
 
 
 async def silence(_: RecordedRequest, __: Write) -> None:
@@ -177,21 +177,21 @@ def chunk(text: str | None = None, **fields: Any) -> dict[str, Any]:
 def streamed(*words: str, pause_s: float = 0.0) -> StubHandler:
     """Respond with a streamed chat completion, including usage if requested."""
 
-    async def way(asked: RecordedRequest, write: Write) -> None:
-        told = (asked.json.get("stream_options") or {}).get("include_usage")
-        last = [{**chunk(), "choices": [], "usage": USAGE}] if told else []
-        await events(*map(chunk, words), chunk(), *last, "[DONE]", pause_s=pause_s)(asked, write)
+    async def handler(request: RecordedRequest, write: Write) -> None:
+        include_usage = (request.json.get("stream_options") or {}).get("include_usage")
+        last = [{**chunk(), "choices": [], "usage": USAGE}] if include_usage else []
+        await events(*map(chunk, words), chunk(), *last, "[DONE]", pause_s=pause_s)(request, write)
 
-    return way
+    return handler
 
 
 def chat_handler(*words: str) -> StubHandler:
     """Respond with a streamed or buffered chat completion, as requested."""
 
-    async def way(asked: RecordedRequest, write: Write) -> None:
-        await (streamed(*words) if asked.json.get("stream") else completion("".join(words)))(asked, write)
+    async def handler(request: RecordedRequest, write: Write) -> None:
+        await (streamed(*words) if request.json.get("stream") else completion("".join(words)))(request, write)
 
-    return way
+    return handler
 
 
 def _lines(headers: Mapping[str, str]) -> bytes:

@@ -60,9 +60,9 @@ async def test_task_timeout_frees_a_worker_from_a_hung_server() -> None:
 
 
 async def test_no_spending_after_the_budget_is_exhausted() -> None:
-    async def slowly(asked: RecordedRequest, write: Write) -> None:
-        await asyncio.sleep(0.1 * random.random())  # so that some wait for an answer while others are refused
-        await completion("hello")(asked, write)
+    async def slowly(request: RecordedRequest, write: Write) -> None:
+        await asyncio.sleep(0.1 * random.random())  # so that some wait for a response while others are rejected
+        await completion("hello")(request, write)
 
     async with Stub(slowly) as stub, node(stub) as one:
         with pytest.raises(BudgetUsedUp):
@@ -73,9 +73,9 @@ async def test_no_spending_after_the_budget_is_exhausted() -> None:
 
 
 async def test_paid_rows_are_saved_when_the_budget_is_exhausted(tmp_path: Path) -> None:
-    async def slowly(asked: RecordedRequest, write: Write) -> None:
+    async def slowly(request: RecordedRequest, write: Write) -> None:
         await asyncio.sleep(0.1 * random.random())
-        await completion("hello")(asked, write)
+        await completion("hello")(request, write)
 
     runs = f"sqlite:///{tmp_path}/runs.db"
     async with Stub(slowly) as stub, node(stub) as one:
@@ -112,11 +112,13 @@ async def test_evaluation_reports_its_wait_reason(way: StubHandler, said: str) -
     async with Stub(way) as stub, node(stub) as one:
         first = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
         await until(lambda: stub.asked)
-        told: list[str] = []
+        messages: list[str] = []
         second = asyncio.ensure_future(
-            one.evaluate("asks", ROWS, metric="exact", on_progress=lambda progress: told.append(progress.waiting or ""))
+            one.evaluate(
+                "asks", ROWS, metric="exact", on_progress=lambda progress: messages.append(progress.waiting or "")
+            )
         )
-        await until(lambda: any(re.match(said, what) for what in told))
+        await until(lambda: any(re.match(said, message) for message in messages))
         for running in (first, second):
             running.cancel()
         await asyncio.wait([first, second])

@@ -56,11 +56,11 @@ async def test_request_that_ends_while_connecting_is_free(deaf: int) -> None:
         endpoint = node.models.own["m"]
         with pytest.raises(MeshTimeout):
             await endpoint.answer(CHAT)
-        asked = asyncio.ensure_future(endpoint.answer(CHAT))
+        pending = asyncio.ensure_future(endpoint.answer(CHAT))
         await asyncio.sleep(0.02)
-        asked.cancel()
+        pending.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asked
+            await pending
         assert node.models.spending.totals == {}
 
 

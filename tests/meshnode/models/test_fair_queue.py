@@ -1,4 +1,4 @@
-"""Who gets an endpoint's next slot, and that waiting for a limit costs other callers nothing."""
+"""Fair allocation of an endpoint's slots: waiting for a limit does not delay other callers."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ async def test_a_proxy_is_used_for_https_if_the_environment_names_one(
             writer.write(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
             writer.close()
             return
-        there, onward = await asyncio.open_connection(*head.split()[1].split(":"))
+        upstream_reader, upstream_writer = await asyncio.open_connection(*head.split()[1].split(":"))
         writer.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
 
         async def pump(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
@@ -74,7 +74,7 @@ async def test_a_proxy_is_used_for_https_if_the_environment_names_one(
                 target.write(data)
             target.close()
 
-        await asyncio.gather(pump(reader, onward), pump(there, writer))
+        await asyncio.gather(pump(reader, upstream_writer), pump(upstream_reader, writer))
 
     listening = await asyncio.start_server(proxy, "127.0.0.1", 0)
     port = listening.sockets[0].getsockname()[1]

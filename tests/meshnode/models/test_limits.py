@@ -42,14 +42,14 @@ async def test_nodes_share_a_limit_and_report_waiting_requests() -> None:
     async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "requests_per_minute": 12}}
         async with mesh(models, models, {}) as nodes:
-            asked = [asyncio.ensure_future(nodes[n % 3].models.ask(call(n))) for n in range(30)]
+            pending = [asyncio.ensure_future(nodes[n % 3].models.ask(call(n))) for n in range(30)]
             await until(lambda: len(stub.asked) == 12)
-            told = "the limit of gpt: 12 a minute"
-            await until(lambda: sum(node.models.limits.waiting().get(told, 0) for node in nodes) == 18)
+            wait_reason = "the limit of gpt: 12 a minute"
+            await until(lambda: sum(node.models.limits.waiting().get(wait_reason, 0) for node in nodes) == 18)
             assert len(stub.asked) == 12
             await nodes[2].models.limits.set("model gpt", Rules(requests=1000))  # from a node without the model
-            answers = await asyncio.wait_for(asyncio.gather(*asked), 20)
-            assert {answer.status for answer in answers} == {200}
+            responses = await asyncio.wait_for(asyncio.gather(*pending), 20)
+            assert {response.status for response in responses} == {200}
             assert len(stub.asked) == 30
 
 
@@ -57,10 +57,10 @@ async def test_standalone_client_enforces_its_limits() -> None:
     async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "requests_per_minute": 4}}
         async with mesh(models, role="client") as (client,):
-            asked = [asyncio.ensure_future(client.models.ask(call(n))) for n in range(6)]
+            pending = [asyncio.ensure_future(client.models.ask(call(n))) for n in range(6)]
             await until(lambda: client.models.limits.waiting() == {"the limit of gpt: 4 a minute": 2})
             await client.models.limits.set("model gpt", Rules(requests=1000))
-            assert [answer.status for answer in await asyncio.gather(*asked)] == [200] * 6
+            assert [response.status for response in await asyncio.gather(*pending)] == [200] * 6
 
 
 async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,13 +77,13 @@ async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: p
         Stub(completion("hello")) as stub,
         mesh({}, {"gpt": {"base": stub.base, "requests_per_minute": 12}}) as nodes,
     ):
-        asked = [asyncio.ensure_future(nodes[1].models.ask(call(n))) for n in range(30)]
+        pending = [asyncio.ensure_future(nodes[1].models.ask(call(n))) for n in range(30)]
         waiting = nodes[1].models.limits.waiting
         await until(lambda: stub.asked and len(stub.asked) + sum(waiting().values()) == 30)
         assert len(stub.asked) == 12
-        for one in asked:
+        for one in pending:
             one.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await asyncio.gather(*pending, return_exceptions=True)
 
 
 async def test_exhausted_budget_only_blocks_its_own_account() -> None:
@@ -96,9 +96,9 @@ async def test_exhausted_budget_only_blocks_its_own_account() -> None:
             assert 0 < paid < 60
             assert statuses == [200] * paid + [402] * (60 - paid)
             assert len(stub.asked) * 0.011 <= 0.5
-            refused = json.loads(await (await node.models.ask(call(run="r1"))).read())["error"]["message"]
-            told, cost, left, _ = re.split(r": it might cost |, more than the | that is left", refused)
-            assert told == "the budget of run r1 is used up for this call (0.50 USD)"
+            message = json.loads(await (await node.models.ask(call(run="r1"))).read())["error"]["message"]
+            prefix, cost, left, _ = re.split(r": it might cost |, more than the | that is left", message)
+            assert prefix == "the budget of run r1 is used up for this call (0.50 USD)"
             assert 0 < float(left.removesuffix(" USD")) <= float(cost.removesuffix(" USD")) < 0.5
             assert (await node.models.ask(call(run="r2"))).status == 200
             (sum_of_r1,) = [one for one in node.models.spending.sums("run", 0) if one.name == "r1"]
@@ -117,9 +117,9 @@ async def test_exhausted_budget_is_distinct_from_a_vendor_402() -> None:
                 with pytest.raises(BudgetUsedUp):
                     await anext(node.models.stream("gpt", "hi"))
             stub.answer_by(whole(402, {"error": {"message": "Insufficient Balance", "code": "invalid_request_error"}}))
-            with pytest.raises(RemoteError, match="Insufficient Balance") as refused:
+            with pytest.raises(RemoteError, match="Insufficient Balance") as caught:
                 await nodes[1].models.chat("free", "hi")
-            assert refused.value.code == "http_402"
+            assert caught.value.code == "http_402"
 
 
 GEMINI = {
@@ -159,11 +159,11 @@ async def test_learned_limit_applies_to_all_nodes(api: str, ways: list[StubHandl
         models = {"gpt": {"base": stub.base, "api": api}}
         async with mesh(models, models) as nodes:
             server = server_account("gpt", nodes[0].models.own["gpt"].settings)
-            asked = asyncio.ensure_future(nodes[0].models.ask(call()))
+            pending = asyncio.ensure_future(nodes[0].models.ask(call()))
             for node in nodes:
                 await until(lambda node=node: node.models.limits.ledger.rules(server) == learned)
-            asked.cancel()
-            await asyncio.gather(asked, return_exceptions=True)
+            pending.cancel()
+            await asyncio.gather(pending, return_exceptions=True)
 
 
 async def test_models_file_sets_user_and_program_limits(tmp_path: Path) -> None:
@@ -171,13 +171,13 @@ async def test_models_file_sets_user_and_program_limits(tmp_path: Path) -> None:
     async with Stub(completion("hello")) as stub:
         file.write_text("[limits.user.alice]\nrequests_per_minute = 2\n[limits.program.qa]\nparallel = 3\n")
         async with mesh({"gpt": {"base": stub.base}}, models_file=file) as (node,):
-            asked = [asyncio.ensure_future(node.models.ask(call(n, user="alice"))) for n in range(4)]
+            pending = [asyncio.ensure_future(node.models.ask(call(n, user="alice"))) for n in range(4)]
             await until(lambda: node.models.limits.waiting() == {"the limit of user alice: 2 a minute": 2})
             assert (await node.models.ask(call(9, user="bob", program="qa"))).status == 200
             assert node.models.limits.ledger.rules("program qa") == Rules(parallel=3)
             file.write_text("")
             await node.models.reload()
-            assert {one.status for one in await asyncio.wait_for(asyncio.gather(*asked), 20)} == {200}
+            assert {one.status for one in await asyncio.wait_for(asyncio.gather(*pending), 20)} == {200}
             assert len(node.models.limits.ledger) == 0
 
 
@@ -189,9 +189,9 @@ async def test_removing_a_manual_limit_keeps_the_configured_limit_and_spend() ->
         models = {"gpt": {"base": stub.base, **BUDGET}}
         async with mesh(models, models, {}) as nodes:
             assert (await nodes[0].models.ask(call())).status == 200
-            for asked in (nodes[0], nodes[2]):  # one that offers the model, and one that does not
-                await asked.models.limits.set("model gpt", Rules(requests=500, money=9 * NANO))
-                assert await end(asked.mesh, "model gpt") == Rules(money=5 * NANO)
+            for node in (nodes[0], nodes[2]):  # one that offers the model, and one that does not
+                await node.models.limits.set("model gpt", Rules(requests=500, money=9 * NANO))
+                assert await end(node.mesh, "model gpt") == Rules(money=5 * NANO)
             ledger = nodes[2].models.limits.ledger
             (period,) = await until(lambda: ledger.get("model gpt").periods.values(), "the spend")
             assert period.held() >= 13_000
@@ -245,8 +245,8 @@ async def test_limited_model_is_rejected_until_all_nodes_support_limits(monkeypa
         Stub(completion("hello")) as stub,
         mesh({"gpt": {"base": stub.base, "requests_per_minute": 12}}) as (node,),
     ):
-        answer = await asyncio.wait_for(node.models.ask(call()), 20)
-        assert answer.status == 402
+        response = await asyncio.wait_for(node.models.ask(call()), 20)
+        assert response.status == 402
         with pytest.raises(
             RemoteError, match="cannot commit the limit of gpt: limits are available once all nodes are"
         ):
@@ -259,27 +259,27 @@ async def test_limited_model_is_rejected_until_all_nodes_support_limits(monkeypa
 async def test_a_model_without_a_price_is_refused_under_a_budget(caplog: pytest.LogCaptureFixture) -> None:
     async with Stub(completion("hello")) as stub, mesh({"gpt": {"base": stub.base, "budget_usd": 5}}) as (node,):
         assert "the price of gpt is unknown" in caplog.text, "logged before the first request"
-        answer = await node.models.ask(call())
-        assert answer.status == 402
-        assert b"the price of gpt is unknown: set price_input" in await answer.read()
+        response = await node.models.ask(call())
+        assert response.status == 402
+        assert b"the price of gpt is unknown: set price_input" in await response.read()
         assert stub.asked == []
 
 
 @pytest.mark.parametrize(("api", "path"), [("openai", "chat"), ("anthropic", "messages")])
 async def test_token_reservation_follows_the_vendor(api: str, path: str) -> None:
-    spoken = {"content": [{"type": "text", "text": "hello"}], "usage": {"input_tokens": 9, "output_tokens": 2}}
-    async with Stub(completion("hello") if api == "openai" else whole(200, spoken)) as stub:
+    reply = {"content": [{"type": "text", "text": "hello"}], "usage": {"input_tokens": 9, "output_tokens": 2}}
+    async with Stub(completion("hello") if api == "openai" else whole(200, reply)) as stub:
         models = {"gpt": {"base": stub.base, "api": api, "tokens_per_minute": 10_000}}
         async with mesh(models) as (node,):
             body = BODY.replace(b"100", b"4000")
-            asked = [asyncio.ensure_future(node.models.ask(Call("gpt", path, body + b" " * n))) for n in range(6)]
+            pending = [asyncio.ensure_future(node.models.ask(Call("gpt", path, body + b" " * n))) for n in range(6)]
             if api == "openai":  # reserves max_tokens for each request
                 await until(lambda: sum(node.models.limits.waiting().values()) == 5 and len(stub.asked) == 1)
             else:
-                await asyncio.wait_for(asyncio.gather(*asked), 20)
-            for one in asked:
+                await asyncio.wait_for(asyncio.gather(*pending), 20)
+            for one in pending:
                 one.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await asyncio.gather(*pending, return_exceptions=True)
 
 
 async def test_clock_skew_does_not_open_a_second_budget(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,14 +288,14 @@ async def test_clock_skew_does_not_open_a_second_budget(monkeypatch: pytest.Monk
         async with mesh({}, {}, {"gpt": day}) as nodes:
             wrong = nodes[2].models.limits
             monkeypatch.setattr("meshnode.models.limits.service.time", Clock(3 * 86_400))
-            began = time.time()
+            started_at = time.time()
             assert (await nodes[2].models.ask(call())).status == 200
             # The spend is committed, but this node's replica may lag.
             await until(lambda: (account := wrong.ledger.get("model gpt")) is not None and account.periods)
             account = wrong.ledger.get("model gpt")
             assert account is not None
             # There are two periods if the test runs across midnight.
-            today = {wrong.ledger.period("model gpt", int(at // 86_400)) for at in (began, time.time())}
+            today = {wrong.ledger.period("model gpt", int(at // 86_400)) for at in (started_at, time.time())}
             assert account.periods.keys() <= today
 
 
@@ -334,12 +334,12 @@ async def test_cancelled_request_releases_its_slot() -> None:
 async def test_removing_a_limit_releases_waiting_requests() -> None:
     async with Stub(completion("hello")) as stub, mesh({"gpt": {"base": stub.base}}) as (node,):
         await node.models.limits.set("run r1", Rules(requests=1))
-        asked = [asyncio.ensure_future(node.models.ask(call(n, run="r1"))) for n in range(5)]
+        pending = [asyncio.ensure_future(node.models.ask(call(n, run="r1"))) for n in range(5)]
         await until(lambda: sum(node.models.limits.waiting().values()) == 4)
         await node.models.limits.set("run r1", NONE)
-        asked.append(asyncio.ensure_future(node.models.ask(call(9, run="r1"))))
-        answers = await asyncio.wait_for(asyncio.gather(*asked), 10)
-        assert {answer.status for answer in answers} == {200}
+        pending.append(asyncio.ensure_future(node.models.ask(call(9, run="r1"))))
+        responses = await asyncio.wait_for(asyncio.gather(*pending), 10)
+        assert {response.status for response in responses} == {200}
 
 
 async def test_stopping_node_releases_its_budget_lease(tmp_path: Path) -> None:
@@ -369,17 +369,17 @@ async def test_spending_survives_restarts(tmp_path: Path) -> None:
 async def test_interrupted_requests_are_reported_as_spent(tmp_path: Path) -> None:
     for cut_off in (0, 70, 70):
         spending = SpendRecords(tmp_path)  # nothing closes it: its process is killed
-        remains = SpendCheckpoint(spending.database, spending.write)
-        if (before := remains.before()) is None:
+        checkpoint = SpendCheckpoint(spending.database, spending.write)
+        if (before := checkpoint.before()) is None:
             spending.record("gpt", Origin(), Usage(9), 500)  # before there was a budget
-            remains.begin(1)
+            checkpoint.begin(1)
             held = 0
         else:
             (held,) = before[1].values()
         (found,) = spending.sums("model", 0) or [SpendTotal("gpt")]
         assert (found.money - 500, found.cut_off) == (held, cut_off)
         if held < 100:
-            assert remains.keep("model gpt", 7, held + 100)
+            assert checkpoint.keep("model gpt", 7, held + 100)
             spending.record("gpt", Origin(), Usage(9), 30)
             spending.write()
 
@@ -432,13 +432,13 @@ def test_parses_budgets_and_rules() -> None:
 
 
 def test_limit_request_accepts_config_key_aliases() -> None:
-    asked = {"model": "gpt", "requests_per_minute": 60, "parallel_in_all": None, "budget_usd": 2.5, "budget_per": "day"}
-    assert fields_of(asked) == {"model": "gpt", "requests": 60, "budget": "2.500000/day"}
-    assert read_rules(fields_of(asked)) == Rules(requests=60, money=5 * NANO // 2, per="day")
-    for wrong, told in (
+    limit = {"model": "gpt", "requests_per_minute": 60, "parallel_in_all": None, "budget_usd": 2.5, "budget_per": "day"}
+    assert fields_of(limit) == {"model": "gpt", "requests": 60, "budget": "2.500000/day"}
+    assert read_rules(fields_of(limit)) == Rules(requests=60, money=5 * NANO // 2, per="day")
+    for wrong, message in (
         ({"request_per_minute": 60}, "no field 'request_per_minute'; did you mean 'requests_per_minute'"),
         ({"requests": 6, "requests_per_minute": 60}, "is an alias of 'requests'"),
         ({"budget": "5", "budget_per": "day"}, "50/day"),
     ):
-        with pytest.raises(InvalidInput, match=told):
+        with pytest.raises(InvalidInput, match=message):
             fields_of(wrong)

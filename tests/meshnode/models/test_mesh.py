@@ -46,27 +46,27 @@ async def test_any_node_calls_a_model_without_seeing_its_key(tmp_path: Path, cap
     (tmp_path / "key").write_text("sk-of-one-host\n")
     async with Stub(completion("hello")) as stub:
         models = {"small": {"base": stub.base, "model": "org/tiny-1B", "key_file": str(tmp_path / "key")}}
-        async with mesh(models, {}) as (offering, asking):
-            for node in (offering, asking):
-                answer = await node.models.ask(CALL)
-                assert (answer.status, answer.endpoint) == (200, f"{offering.name}/small")
-                assert json.loads(await answer.read())["choices"][0]["message"]["content"] == "hello"
-                assert answer.usage is not None
-                assert answer.usage.prompt == 9
+        async with mesh(models, {}) as (offering, client):
+            for node in (offering, client):
+                response = await node.models.ask(CALL)
+                assert (response.status, response.endpoint) == (200, f"{offering.name}/small")
+                assert json.loads(await response.read())["choices"][0]["message"]["content"] == "hello"
+                assert response.usage is not None
+                assert response.usage.prompt == 9
             assert [one.json["model"] for one in stub.asked] == ["org/tiny-1B"] * 2
             assert stub.asked[1].json["new_field"] == [1, 2]
 
             stub.answer_by(streamed("hel", "lo"))
-            for node in (offering, asking):
-                answer = await node.models.ask(STREAMED)
-                assert (await answer.read()).count(b"data:") == 4  # two words, the end, and [DONE]
-                assert answer.usage is not None
-                assert (answer.usage.completion, answer.usage.estimated) == (2, False)
+            for node in (offering, client):
+                response = await node.models.ask(STREAMED)
+                assert (await response.read()).count(b"data:") == 4  # two words, the end, and [DONE]
+                assert response.usage is not None
+                assert (response.usage.completion, response.usage.estimated) == (2, False)
 
             assert offering.spans is not None
             stub.answer_by(whole(401, {"error": {"message": "bad key"}}))
-            assert (await asking.models.ask(CALL)).status == 401
-            seen = f"{asking.models.offers()}{offering.spans.ring}{caplog.text}"
+            assert (await client.models.ask(CALL)).status == 401
+            seen = f"{client.models.offers()}{offering.spans.ring}{caplog.text}"
             assert "sk-of-one-host" not in seen
 
 
@@ -88,16 +88,16 @@ async def test_a_new_nodes_model_can_be_called_before_its_advertisement_arrives(
         config = Config(port=0, http=False, seeds=seeds, models=models, outbound_only=True, gossip_profile="local")
         async with Node(config):
             assert server.models.offers() == []
-            answers = await asyncio.gather(*(server.models.chat("small", "hi") for _ in range(2)))
-            assert list(map(str, answers)) == ["hello"] * 2
+            responses = await asyncio.gather(*(server.models.chat("small", "hi") for _ in range(2)))
+            assert list(map(str, responses)) == ["hello"] * 2
             with pytest.raises(UnknownMethod, match="did you mean 'small'"):
                 await server.models.chat("smal", "hi")
 
 
 async def test_plain_python() -> None:
     async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}, {}) as (_, node):
-        answer = await node.models.chat("small", "hi", temperature=0.5)
-        assert (str(answer), answer.usage and answer.usage.completion) == ("hello", 2)
+        response = await node.models.chat("small", "hi", temperature=0.5)
+        assert (str(response), response.usage and response.usage.completion) == ("hello", 2)
         assert stub.asked[0].json["messages"] == [{"role": "user", "content": "hi"}]
         stub.answer_by(streamed("hel", "lo"))
         assert [text async for text in node.models.stream("small", "hi")] == ["hel", "lo"]
@@ -111,24 +111,24 @@ async def test_plain_python() -> None:
 
 
 async def test_cancellation_reaches_the_remote_server() -> None:
-    async with Stub(silence) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, asking):
-        waiting = asyncio.ensure_future(asking.models.ask(CALL))
+    async with Stub(silence) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, client):
+        waiting = asyncio.ensure_future(client.models.ask(CALL))
         await until(lambda: stub.asked)
         waiting.cancel()
         await stub.asked[0].gone.wait()
         stub.answer_by(events("a", "b", pause_s=60))
-        answer = await asking.models.ask(STREAMED)
-        await answer.aclose()
+        response = await client.models.ask(STREAMED)
+        await response.aclose()
         await stub.asked[1].gone.wait()
         await until(lambda: not offering.models.offers()[0][1].in_flight)
 
 
 async def test_leaving_node_finishes_in_flight_requests() -> None:
     slow = streamed("hel", "lo", pause_s=0.4)
-    async with Stub(slow) as stub, mesh({"small": {"base": stub.base}}, {}) as (leaving, asking):
-        answer = await asking.models.ask(STREAMED)
+    async with Stub(slow) as stub, mesh({"small": {"base": stub.base}}, {}) as (leaving, client):
+        response = await client.models.ask(STREAMED)
         gone = asyncio.ensure_future(leaving.stop())
-        assert (await answer.read()).count(b"data:") == 4
+        assert (await response.read()).count(b"data:") == 4
         await gone
 
 
@@ -146,23 +146,23 @@ async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() ->
     async with (
         Stub(completion("a")) as one,
         Stub(completion("b")) as two,
-        mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (first, _, asking),
+        mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (first, _, client),
     ):
-        answers: list[int] = []
+        statuses: list[int] = []
 
-        async def ask(times: int) -> None:
+        async def send(times: int) -> None:
             for _ in range(times):
-                answer = await asking.models.ask(CALL)
-                answers.append(answer.status)
+                response = await client.models.ask(CALL)
+                statuses.append(response.status)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(16):
-                group.create_task(ask(20))
-            await until(lambda: len(answers) > 50 and one.asked and two.asked)
+                group.create_task(send(20))
+            await until(lambda: len(statuses) > 50 and one.asked and two.asked)
             await one.die()
-            await until(lambda: len(answers) > 150)
+            await until(lambda: len(statuses) > 150)
             await first.stop()
-        assert answers == [200] * 320
+        assert statuses == [200] * 320
 
 
 async def test_recovered_server_gets_traffic_again(
@@ -172,16 +172,16 @@ async def test_recovered_server_gets_traffic_again(
     async with (
         Stub(completion("a")) as one,
         Stub(completion("b")) as two,
-        mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, asking),
+        mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, client),
     ):
         await one.die()
         async with asyncio.timeout(20):
-            while "failing" not in {offer.state for _, offer in asking.models.offers()}:
-                assert (await asking.models.ask(CALL)).status == 200
+            while "failing" not in {offer.state for _, offer in client.models.offers()}:
+                assert (await client.models.ask(CALL)).status == 200
         await one.__aenter__()
-        await until(lambda: {offer.state for _, offer in asking.models.offers()} == {"ok"})
+        await until(lambda: {offer.state for _, offer in client.models.offers()} == {"ok"})
         before = len(one.asked)
-        await asyncio.gather(*(asking.models.ask(CALL) for _ in range(40)))
+        await asyncio.gather(*(client.models.ask(CALL) for _ in range(40)))
         assert len(one.asked) > before
 
 
@@ -204,11 +204,11 @@ async def test_one_hung_server_does_not_block_the_others() -> None:
     """Waiting requests fail over, and new ones avoid the hung server."""
     async with Stub(silence) as hung, Stub(streamed("a")) as well:
         slow = {"small": {"base": hung.base, "first_token_timeout_s": 0.5, "parallel": 8}}
-        async with mesh(slow, {"small": {"base": well.base, "parallel": 8}}, {}) as (*_, asking):
-            answers = await asyncio.gather(*(asking.models.ask(STREAMED) for _ in range(40)))
-            assert {answer.status for answer in answers} == {200}
-            for answer in answers:
-                await answer.aclose()
+        async with mesh(slow, {"small": {"base": well.base, "parallel": 8}}, {}) as (*_, client):
+            responses = await asyncio.gather(*(client.models.ask(STREAMED) for _ in range(40)))
+            assert {response.status for response in responses} == {200}
+            for response in responses:
+                await response.aclose()
             assert len(hung.asked) < 30
 
 
@@ -220,11 +220,11 @@ async def test_two_hosts_with_a_server_each_share_the_work_of_one_client() -> No
         mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}) as (node, _),
     ):
 
-        async def ask() -> None:
+        async def send() -> None:
             for _ in range(5):
                 await (await node.models.ask(STREAMED)).read()
 
-        await asyncio.gather(*(ask() for _ in range(16)))
+        await asyncio.gather(*(send() for _ in range(16)))
         assert min(len(one.asked), len(two.asked)) > 28
 
 
@@ -233,17 +233,17 @@ async def test_conversation_sticks_to_its_endpoint() -> None:
     async with (
         Stub(completion("a")) as one,
         Stub(completion("b")) as two,
-        mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, asking),
+        mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, client),
     ):
         turns = [{"role": "user", "content": "first"}]
         for _ in range(12):
-            answer = await asking.models.chat("small", turns)
-            turns += [{"role": "assistant", "content": answer.text}, {"role": "user", "content": "and then?"}]
+            response = await client.models.chat("small", turns)
+            turns += [{"role": "assistant", "content": response.text}, {"role": "user", "content": "and then?"}]
         assert {len(one.asked), len(two.asked)} == {0, 12}
 
 
 async def test_identical_requests_are_cached_mesh_wide() -> None:
-    asked = {"temperature": 0}
+    options = {"temperature": 0}
     cache = {"lm_cache": "1MiB", "lm_cache_timeout_s": 30.0}
     async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}, {}, **cache) as nodes:
 
@@ -251,15 +251,15 @@ async def test_identical_requests_are_cached_mesh_wide() -> None:
             await until(lambda: all(node.health()["lm_cache"]["entries"] >= entries for node in nodes), "replication")
 
         for node in (*nodes, *nodes):
-            assert (await node.models.chat("small", "hi", **asked)).text == "hello"
+            assert (await node.models.chat("small", "hi", **options)).text == "hello"
             await replicated(1)
         assert len(stub.asked) == 1
-        await nodes[0].models.chat("small", "hi", **asked, reuse=False)
+        await nodes[0].models.chat("small", "hi", **options, reuse=False)
         assert len(stub.asked) == 2
 
         stub.answer_by(streamed("hel", "lo"))
         for node in (*nodes, *nodes):
-            assert [text async for text in node.models.stream("small", "hi", **asked)] == ["hel", "lo"]
+            assert [text async for text in node.models.stream("small", "hi", **options)] == ["hel", "lo"]
             await replicated(2)
         assert len(stub.asked) == 3
 
@@ -269,7 +269,7 @@ async def test_reload_with_requests_in_flight(tmp_path: Path) -> None:
     async with Stub(streamed("a", "b", pause_s=0.1)) as old, Stub(completion("new")) as new:
         file.write_text(f'[models.small]\nbase = "{old.base}"\n[models.other]\nbase = "{old.base}"\n')
         async with Node(Config(port=0, http=False, models_file=file)) as node:
-            answer = await node.models.ask(STREAMED)
+            response = await node.models.ask(STREAMED)
             file.write_text("[models.small]\nbase = 7\n")
             with pytest.raises(ConfigError, match=r"models\.small"):
                 await node.models.reload()
@@ -277,7 +277,7 @@ async def test_reload_with_requests_in_flight(tmp_path: Path) -> None:
             assert await node.models.reload() == {"added": [], "changed": ["small"], "removed": ["other"]}
             assert await node.models.reload() == {"added": [], "changed": [], "removed": []}
             assert (await node.models.chat("small", "hi")).text == "new"
-            assert (await answer.read()).count(b"data:") == 4  # it finishes on the old endpoint
+            assert (await response.read()).count(b"data:") == 4  # it finishes on the old endpoint
             with pytest.raises(UnknownMethod):
                 await node.models.chat("other", "hi")
 
@@ -288,14 +288,14 @@ async def test_removed_model_disappears_from_all_nodes(tmp_path: Path) -> None:
         file.write_text(f'[models.small]\nbase = "{stub.base}"\n')
         async with (
             Node(Config(port=0, http=False, models_file=file, gossip_profile="local")) as offering,
-            Node(Config(port=0, http=False, seeds=[offering.ready["gossip"]], gossip_profile="local")) as asking,
+            Node(Config(port=0, http=False, seeds=[offering.ready["gossip"]], gossip_profile="local")) as client,
         ):
-            await until(asking.models.offers)
+            await until(client.models.offers)
             file.write_text("")
             assert (await offering.models.reload())["removed"] == ["small"]
-            await until(lambda: not asking.models.offers())
+            await until(lambda: not client.models.offers())
             with pytest.raises(UnknownMethod, match="nor any other"):
-                await asking.models.ask(CALL)
+                await client.models.ask(CALL)
 
 
 async def test_programs_call_models_from_workers() -> None:
@@ -318,12 +318,12 @@ async def test_programs_call_models_from_workers() -> None:
 
 
 async def test_blocking_api_works_without_peers() -> None:
-    def ask(base: str) -> tuple[str, list[str]]:
+    def send(base: str) -> tuple[str, list[str]]:
         with meshnode.connect(models={"small": {"base": base}}) as mesh:
             return mesh.models.chat("small", "hi").text, list(mesh.models.stream("small", "hi"))
 
     async with Stub(chat_handler("hel", "lo")) as stub:
-        assert await asyncio.to_thread(ask, stub.base) == ("hello", ["hel", "lo"])
+        assert await asyncio.to_thread(send, stub.base) == ("hello", ["hel", "lo"])
 
 
 async def test_local_server_discovery_is_opt_in(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -340,8 +340,8 @@ async def test_local_server_discovery_is_opt_in(monkeypatch: pytest.MonkeyPatch)
 
 async def test_retries_do_not_multiply_across_nodes() -> None:
     async with Stub(whole(500, {"error": {"message": "x"}})) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
-        answer = await nodes[1].models.ask(CALL)
-        assert (answer.status, answer.headers["x-should-retry"]) == (500, "false")
+        response = await nodes[1].models.ask(CALL)
+        assert (response.status, response.headers["x-should-retry"]) == (500, "false")
         assert len(stub.asked) == 4
 
 
@@ -349,12 +349,12 @@ async def test_finished_requests_leak_no_objects() -> None:
     """Memory leaks are a common failure of model proxies."""
     async with Stub(chat_handler("a", "b")) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
 
-        async def ask(times: int) -> int:
+        async def send(times: int) -> int:
             for node in nodes:
                 for call in (CALL, STREAMED) * times:
                     await (await node.models.ask(call)).read()
             gc.collect()
             return sum(str(type(one).__module__).startswith("meshnode.models") for one in gc.get_objects())
 
-        before = await ask(20)
-        assert await ask(50) - before < 50
+        before = await send(20)
+        assert await send(50) - before < 50

@@ -63,15 +63,15 @@ class Only:
         self.answer = backend
 
 
-def with_retry(backend: Backend, patience: ModelRetryPolicy | None = None) -> Backend:
+def with_retry(backend: Backend, policy: ModelRetryPolicy | None = None) -> Backend:
     """Wrap one backend in the mesh's retry loop."""
     only = Only(backend)
 
     async def answer_at_last(call: Call) -> Answer:
-        answer, _ = await request_with_retry(
-            call, lambda failed: None if failed else only, patience or ModelRetryPolicy()
+        response, _ = await request_with_retry(
+            call, lambda failed: None if failed else only, policy or ModelRetryPolicy()
         )
-        return answer
+        return response
 
     return answer_at_last
 
@@ -122,18 +122,18 @@ def test_slot_is_released_however_the_response_ends() -> None:
         words = Words(1, None)
         outcomes = (lambda: Answer(200, chunks=words), RuntimeError("x"), lambda: Answer(200, chunks=Words(1)), 200)
         guarded = with_throttle(Server(*outcomes), throttle)
-        answer = await guarded(STREAMED)
-        assert throttle.running == 1  # its answer is still being read
+        response = await guarded(STREAMED)
+        assert throttle.running == 1  # its response is still being read
         waiting = asyncio.ensure_future(guarded(CALL))
-        given_up = asyncio.ensure_future(guarded(CALL))
+        cancelled = asyncio.ensure_future(guarded(CALL))
         await asyncio.sleep(1)
-        given_up.cancel()
-        await answer.aclose()
+        cancelled.cancel()
+        await response.aclose()
         assert words.closed
         with pytest.raises(RuntimeError):
             await waiting
-        answer = await guarded(STREAMED)
-        del answer  # neither read nor closed
+        response = await guarded(STREAMED)
+        del response  # neither read nor closed
         assert throttle.running == 0
         assert (await guarded(CALL)).status == 200
 
@@ -141,7 +141,7 @@ def test_slot_is_released_however_the_response_ends() -> None:
 
 
 def test_throttle_honours_retry_after_and_reduces_concurrency() -> None:
-    """An evaluation that goes on hammering a rate-limited endpoint ends in rows that failed."""
+    """An evaluation that keeps hammering a rate-limited endpoint ends with failed rows."""
 
     async def main() -> None:
         limit, windows = 10, Counter[int]()
@@ -153,22 +153,22 @@ def test_throttle_honours_retry_after_and_reduces_concurrency() -> None:
             return Answer(200, b"{}") if windows[window] <= limit else busy(10 - now() % 10)()
 
         guarded = with_retry(with_throttle(limited, 8))
-        answers = await asyncio.gather(*(guarded(CALL) for _ in range(100)))
-        assert {answer.status for answer in answers} == {200}
-        refused = sum(max(0, asked - limit) for asked in windows.values())
-        assert refused < 40  # 8 at a time without a pause would be refused 8,000 times
+        responses = await asyncio.gather(*(guarded(CALL) for _ in range(100)))
+        assert {response.status for response in responses} == {200}
+        rejected = sum(max(0, count - limit) for count in windows.values())
+        assert rejected < 40  # 8 at a time without a pause would be refused 8,000 times
 
     run(main())
 
 
 def test_throttle_adapts_to_a_lower_server_capacity() -> None:
     async def main() -> None:
-        running, refused = 0, 0
+        running, rejected = 0, 0
 
         async def small(_: Call) -> Answer:
-            nonlocal running, refused
+            nonlocal running, rejected
             if running >= 4:
-                refused += 1
+                rejected += 1
                 return Answer(503, b"{}")
             running += 1
             await asyncio.sleep(1)
@@ -176,9 +176,9 @@ def test_throttle_adapts_to_a_lower_server_capacity() -> None:
             return Answer(200, b"{}")
 
         guarded = with_retry(with_throttle(small, 64))
-        answers = await asyncio.gather(*(guarded(CALL) for _ in range(400)))
-        assert {answer.status for answer in answers} == {200}
-        assert refused < 200
+        responses = await asyncio.gather(*(guarded(CALL) for _ in range(400)))
+        assert {response.status for response in responses} == {200}
+        assert rejected < 200
 
     run(main())
 
@@ -190,16 +190,16 @@ def test_open_breaker_probes_until_recovery() -> None:
     async def main() -> None:
         server = Server(*[Unreachable("no connection")] * 9, 200)
         guarded = with_breaker(server, Breaker(failures=3, pause_s=1, pause_max_s=8))
-        refused = 0
+        rejected = 0
         while True:
             try:
                 await guarded(CALL)
                 break
             except Unreachable as error:
-                refused += error.retry_after_s > 0
+                rejected += error.retry_after_s > 0
                 await asyncio.sleep(0.1)
         assert len(server.asked_at) == 10
-        assert refused > 100
+        assert rejected > 100
         assert (await guarded(CALL)).status == 200
 
     run(main())
@@ -213,8 +213,8 @@ def test_callers_wait_for_the_only_server_to_recover() -> None:
             return Answer(200, b"{}")
 
         guarded = with_retry(with_breaker(down_for_a_while))
-        answers = await asyncio.gather(*(guarded(CALL) for _ in range(50)))
-        assert {answer.status for answer in answers} == {200}
+        responses = await asyncio.gather(*(guarded(CALL) for _ in range(50)))
+        assert {response.status for response in responses} == {200}
         assert now() < 21
 
     run(main())
@@ -235,10 +235,10 @@ def test_caller_timeouts_do_not_open_the_breaker() -> None:
     async def main() -> None:
         server = Server(200, takes_s=5)
         guarded = with_breaker(limits(server), Breaker(failures=2))
-        hasty = Call("small", "chat", b"{}", timeout_s=1)
+        short_timeout = Call("small", "chat", b"{}", timeout_s=1)
         for _ in range(5):
             with pytest.raises(MeshTimeout):
-                await guarded(hasty)
+                await guarded(short_timeout)
         assert (await guarded(CALL)).status == 200
 
     run(main())
@@ -270,9 +270,9 @@ def test_broken_streams_open_the_breaker() -> None:
 def test_only_retryable_errors_are_retried(first: Any, asked: int) -> None:
     async def main() -> None:
         server = Server(first, 200)
-        answer = await with_retry(server)(CALL)
+        response = await with_retry(server)(CALL)
         assert len(server.asked_at) == asked
-        assert answer.status == (200 if asked == 2 else first)
+        assert response.status == (200 if asked == 2 else first)
 
     run(main())
 
@@ -290,9 +290,9 @@ def test_permanent_error_is_returned_immediately() -> None:
 def test_attempts_are_bounded_and_client_retries_disabled() -> None:
     async def main() -> None:
         server = Server(500)
-        answer = await with_retry(server, ModelRetryPolicy(attempts=3))(CALL)
-        assert (answer.status, len(server.asked_at)) == (500, 3)
-        assert answer.headers["x-should-retry"] == "false"
+        response = await with_retry(server, ModelRetryPolicy(attempts=3))(CALL)
+        assert (response.status, len(server.asked_at)) == (500, 3)
+        assert response.headers["x-should-retry"] == "false"
 
     run(main())
 
@@ -318,8 +318,8 @@ def test_retry_waits_for_retry_after() -> None:
 def test_a_call_gives_up_when_its_time_would_run_out() -> None:
     async def main() -> None:
         server = Server(busy(30))
-        answer = await with_retry(server)(Call("small", "chat", b"{}", timeout_s=20))
-        assert (answer.status, now()) == (429, 0)
+        response = await with_retry(server)(Call("small", "chat", b"{}", timeout_s=20))
+        assert (response.status, now()) == (429, 0)
         with pytest.raises(Unreachable):
             await with_retry(Server(Unreachable("no connection")), ModelRetryPolicy(outage_s=5))(CALL)
         assert now() <= 5
@@ -346,12 +346,12 @@ def test_first_token_gap_and_total_timeouts() -> None:
             ((1, 1, None), "sent nothing for 2 s", 4),
             ((1.5,) * 99, "exceeded the request timeout", 20),
         ):
-            began, words = now(), Words(*pauses_s)
-            answer = await limits(Server(Answer(200, chunks=words)))(STREAMED)
+            started_at, words = now(), Words(*pauses_s)
+            response = await limits(Server(Answer(200, chunks=words)))(STREAMED)
             with pytest.raises(MeshTimeout, match=match):
-                await answer.read()
+                await response.read()
             assert words.closed
-            assert now() - began == pytest.approx(lasts_s)
+            assert now() - started_at == pytest.approx(lasts_s)
 
     run(main())
 
@@ -464,9 +464,9 @@ def test_slow_requests_are_hedged_within_the_budget() -> None:
         hedges = Hedges()
         took_s = []
         for _ in range(300):
-            began = now()
+            started_at = now()
             await hedged(lambda: now_and_then_slow(CALL), lambda: now_and_then_slow(CALL), hedges)
-            took_s.append(now() - began)
+            took_s.append(now() - started_at)
         assert max(took_s) < 3
         assert 300 < count <= 300 * 1.05
 
@@ -479,8 +479,8 @@ def test_losing_hedge_is_cancelled() -> None:
         hedges = Hedges()
         for _ in range(60):
             hedges.answered(1)
-        answer = await hedged(lambda: slow(CALL), lambda: Server(200, takes_s=1)(CALL), hedges)
-        assert (answer.status, now()) == (200, pytest.approx(2.1))
+        response = await hedged(lambda: slow(CALL), lambda: Server(200, takes_s=1)(CALL), hedges)
+        assert (response.status, now()) == (200, pytest.approx(2.1))
         assert (hedges.made, slow.running) == (1, 0)
 
     run(main())
@@ -494,14 +494,14 @@ def test_span_ends_with_the_response_and_records_usage() -> None:
         spans = SpanRecorder("node")
         span = begin_span(spans, STREAMED)
         assert span is not None
-        answer = await answer_within(span, Server(lambda: Answer(200, chunks=Words(0, 0))), STREAMED)
+        response = await answer_within(span, Server(lambda: Answer(200, chunks=Words(0, 0))), STREAMED)
         assert not spans.ring
-        await answer.read()
+        await response.read()
         (done,) = spans.ring
         assert (done.name, done.error) == ("chat small", "")
-        told = {name: value for name, value in done.attributes.items() if name.startswith("gen_ai.")}
-        assert float(told.pop("gen_ai.response.time_to_first_chunk")) < 1
-        assert told == {
+        attributes = {name: value for name, value in done.attributes.items() if name.startswith("gen_ai.")}
+        assert float(attributes.pop("gen_ai.response.time_to_first_chunk")) < 1
+        assert attributes == {
             "gen_ai.operation.name": "chat",
             "gen_ai.provider.name": "openai",
             "gen_ai.request.model": "small",

@@ -71,8 +71,8 @@ async def run_load(server: Server, nodes: int) -> None:
 
     async def program() -> None:
         while True:
-            answer, _ = await request_with_retry(CALL, choose, ModelRetryPolicy())
-            assert answer.status == 200
+            response, _ = await request_with_retry(CALL, choose, ModelRetryPolicy())
+            assert response.status == 200
 
     programs = [asyncio.create_task(program()) for _ in range(20 * nodes)]
     done, _ = await asyncio.wait(programs, timeout=60.0 * MINUTES)
@@ -105,7 +105,7 @@ def test_throughput_nears_the_limit_with_few_rejections(
 
 
 def test_throughput_recovers_from_early_rejections() -> None:
-    refusals = iter(range(8))
-    server = Server(lambda _, __: next(refusals, None) is None)
+    rejections = iter(range(8))
+    server = Server(lambda _, __: next(rejections, None) is None)
     run(run_load(server, 3))
     assert server.answered >= 0.95 * 3 * 16 * 120 * (MINUTES - 1)

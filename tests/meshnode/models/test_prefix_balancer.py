@@ -25,8 +25,8 @@ def offers(names: str = NAMES, **changed: dict[str, Any]) -> dict[str, Offer]:
     return {name: Offer("m", 1, **{"places": 64, **changed.get(name, {})}) for name in names}
 
 
-def request(form: Form = "chat", mark: str = "", **fields: Any) -> Call:
-    return Call("m", form, json.dumps(fields).encode(), origin=Origin(run="r", mark=mark))
+def request(api_format: Form = "chat", mark: str = "", **fields: Any) -> Call:
+    return Call("m", api_format, json.dumps(fields).encode(), origin=Origin(run="r", mark=mark))
 
 
 def user(text: str) -> dict[str, str]:
@@ -37,7 +37,7 @@ def chat(topic: object, question: str = "?", mark: str = "") -> Call:
     return request(mark=mark, messages=[{"role": "system", "content": f"Topic {topic}. " * 1000}, user(question)])
 
 
-async def place(balancer: PrefixBalancer, call: Call, among: dict[str, Offer]) -> str:
+async def route(balancer: PrefixBalancer, call: Call, among: dict[str, Offer]) -> str:
     async def respond(_: Call) -> Answer:
         return Answer(200, b"{}")
 
@@ -63,66 +63,66 @@ async def test_nodes_agree_on_a_prefix_and_spread_different_ones(form: str) -> N
     used = set()
     for topic in range(24):
         calls = [FORMATS[form](f"Topic {topic:02}. " * 700, "Why? " * length) for length in (1, 9, 30)]
-        (name,) = {await place(PrefixBalancer(), call, offers()) for call in calls}
+        (name,) = {await route(PrefixBalancer(), call, offers()) for call in calls}
         used.add(name)
     assert used == set(NAMES)
 
 
 async def test_removing_an_endpoint_moves_only_its_prefixes() -> None:
     for topic in range(30):
-        before, after = [await place(PrefixBalancer(), chat(topic), offers(names)) for names in ("abcd", "abc")]
+        before, after = [await route(PrefixBalancer(), chat(topic), offers(names)) for names in ("abcd", "abc")]
         assert before in (after, "d")
 
 
 async def test_common_preamble_does_not_attract_every_prompt() -> None:
     balancer = PrefixBalancer()
     calls = [request(prompt="Preamble. " * 100 + f"Topic {topic}. " * 1000) for topic in range(24)]
-    assert {await place(balancer, call, offers()) for call in calls} == set(NAMES)
+    assert {await route(balancer, call, offers()) for call in calls} == set(NAMES)
 
 
 async def test_growing_conversation_stays_through_small_load_changes() -> None:
     balancer, turns, used = PrefixBalancer(), [user("Begin. " * 500)], set()
     shared = {name: {"in_flight": 8} for name in NAMES}  # other nodes' requests
     for turn in range(30):
-        used.add(await place(balancer, request(messages=turns), offers(**shared)))
+        used.add(await route(balancer, request(messages=turns), offers(**shared)))
         turns += [{"role": "assistant", "content": f"{turn} " * 300}, user("Go on.")]
     (name,) = used
-    assert await place(balancer, request(messages=turns), offers(**{**shared, name: {"in_flight": 11}})) == name
+    assert await route(balancer, request(messages=turns), offers(**{**shared, name: {"in_flight": 11}})) == name
 
 
 @pytest.mark.parametrize("trouble", [{"in_flight": 12}, {"state": "failing"}, {"state": "busy"}])
 async def test_nodes_leave_a_troubled_endpoint_for_the_same_other_one(trouble: dict[str, Any]) -> None:
     nodes = [PrefixBalancer() for _ in range(3)]
-    (first,) = {await place(node, chat(1), offers()) for node in nodes}
-    (second,) = {await place(node, chat(1), offers(**{first: trouble})) for node in nodes}
+    (first,) = {await route(node, chat(1), offers()) for node in nodes}
+    (second,) = {await route(node, chat(1), offers(**{first: trouble})) for node in nodes}
     assert second != first
 
 
 async def test_larger_endpoint_gets_more_prefixes() -> None:
     among = offers("ab", a={"places": 512})
-    counts = Counter([await place(PrefixBalancer(), chat(topic), among) for topic in range(60)])
+    counts = Counter([await route(PrefixBalancer(), chat(topic), among) for topic in range(60)])
     assert counts["a"] > 45
 
 
 async def test_slow_endpoint_is_avoided_and_tried_again_later() -> None:
     now = 0.0
     balancer, among = PrefixBalancer(lambda: now), offers("ab", a={"tokens_s": 2.0}, b={"tokens_s": 50.0})
-    assert [await place(balancer, chat(topic), among) for topic in range(30)].count("a") == 1
+    assert [await route(balancer, chat(topic), among) for topic in range(30)].count("a") == 1
     now += prefix_balancer.RETRY_SLOW_S + 1
-    assert [await place(balancer, chat(topic), among) for topic in range(30, 60)].count("a") == 1
+    assert [await route(balancer, chat(topic), among) for topic in range(30, 60)].count("a") == 1
 
 
 async def test_lanes_are_dealt_to_servers_in_turn() -> None:
     among = offers("abc", a={"servers": 2})
     calls = [chat(lane, mark=f"task-7{lane_suffix(lane)}") for lane in range(8)]
-    assert Counter([await place(PrefixBalancer(), call, among) for call in calls]) == {"a": 4, "b": 2, "c": 2}
+    assert Counter([await route(PrefixBalancer(), call, among) for call in calls]) == {"a": 4, "b": 2, "c": 2}
 
 
 async def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefix_balancer, "MAX_BLOCKS", 50)
     balancer = PrefixBalancer()
     for topic in range(30):
-        await place(balancer, chat(topic), offers())
+        await route(balancer, chat(topic), offers())
     assert len(balancer._prefixes) == 50
     assert not any(prefix.in_flight for prefix in balancer._prefixes.values())
 

@@ -33,28 +33,28 @@ TOOL = {"type": "function", "function": {"name": "look", "parameters": {"type": 
 
 
 @asynccontextmanager
-async def endpoint(api: str, *ways: StubHandler, **settings: Any) -> AsyncIterator[tuple[Stub, Backend]]:
-    async with Stub(*ways) as stub:
-        given = ModelSettings(base=stub.base, api=api, model="real-name", **settings)
-        provider = provider_of(given, given.key())
+async def endpoint(api: str, *handlers: StubHandler, **settings: Any) -> AsyncIterator[tuple[Stub, Backend]]:
+    async with Stub(*handlers) as stub:
+        model_settings = ModelSettings(base=stub.base, api=api, model="real-name", **settings)
+        provider = provider_of(model_settings, model_settings.key())
         try:
             yield stub, backend_of(provider)
         finally:
             await provider.aclose()
 
 
-def call(form: Form = "chat", *, stream: bool = False, **fields: Any) -> Call:
+def call(api_format: Form = "chat", *, stream: bool = False, **fields: Any) -> Call:
     body = {"model": "small", **({"stream": True} if stream else {}), **fields}
-    if form == "chat" or form == "messages":
+    if api_format == "chat" or api_format == "messages":
         body = {"messages": [{"role": "user", "content": "hi"}], **body}
-    return Call("small", form, json.dumps(body).encode(), stream=stream)
+    return Call("small", api_format, json.dumps(body).encode(), stream=stream)
 
 
-async def read_events(answer: Answer) -> list[dict[str, Any]]:
+async def read_events(response: Answer) -> list[dict[str, Any]]:
     """Decode the events of a streamed response."""
-    assert answer.body is None
+    assert response.body is None
     cut = SseParser()
-    found = [data_of(event) for event in cut.feed(await answer.read())]
+    found = [data_of(event) for event in cut.feed(await response.read())]
     assert cut.rest() == b""
     return [json.loads(data) for data in found if data not in (b"", b"[DONE]")]
 
@@ -64,15 +64,15 @@ async def read_events(answer: Answer) -> list[dict[str, Any]]:
 
 async def test_body_is_unchanged_except_for_the_model_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("THE_KEY", "sk-secret-of-this-host")
-    async with endpoint("openai", completion("hello"), key_env="THE_KEY") as (stub, ask):
-        answer = await ask(call(new_thing={"a": [1.50, None]}, seed=12345678901234567890))
-        assert answer.usage == Usage(9, 2, 4)
-        (asked,) = stub.asked
-        assert (asked.method, asked.path) == ("POST", "/v1/chat/completions")
-        assert asked.headers["authorization"] == "Bearer sk-secret-of-this-host"
-        assert b'"new_thing":{"a":[1.5, null]}' in asked.body.replace(b"1.50", b"1.5").replace(b'{"a": ', b'{"a":')
-        assert b"12345678901234567890" in asked.body
-        assert asked.json["model"] == "real-name"
+    async with endpoint("openai", completion("hello"), key_env="THE_KEY") as (stub, send):
+        response = await send(call(new_thing={"a": [1.50, None]}, seed=12345678901234567890))
+        assert response.usage == Usage(9, 2, 4)
+        (request,) = stub.asked
+        assert (request.method, request.path) == ("POST", "/v1/chat/completions")
+        assert request.headers["authorization"] == "Bearer sk-secret-of-this-host"
+        assert b'"new_thing":{"a":[1.5, null]}' in request.body.replace(b"1.50", b"1.5").replace(b'{"a": ', b'{"a":')
+        assert b"12345678901234567890" in request.body
+        assert request.json["model"] == "real-name"
 
 
 async def test_azure_path_and_key_header() -> None:
@@ -80,9 +80,9 @@ async def test_azure_path_and_key_header() -> None:
         base = f"{stub.base}/openai/deployments/mine?api-version=2024-10-21"
         provider = provider_of(ModelSettings(base=base, api="azure"), "the-key")
         assert (await backend_of(provider)(call())).status == 200
-        (asked,) = stub.asked
-        assert asked.path == "/v1/openai/deployments/mine/chat/completions?api-version=2024-10-21"
-        assert (asked.headers["api-key"], "authorization" in asked.headers) == ("the-key", False)
+        (request,) = stub.asked
+        assert request.path == "/v1/openai/deployments/mine/chat/completions?api-version=2024-10-21"
+        assert (request.headers["api-key"], "authorization" in request.headers) == ("the-key", False)
         await provider.aclose()
 
 
@@ -90,42 +90,42 @@ async def test_azure_path_and_key_header() -> None:
 async def test_stream_usage_is_counted_and_forwarded_only_on_request(wanted: bool) -> None:
     """Usage is easily lost if the last event is unusual or the client did not request it."""
     odd = events(chunk("a"), chunk("b", usage=USAGE), "[DONE]")
-    for way, texts in ((streamed("a", "b"), 3), (odd, 2)):
-        async with endpoint("openai", way) as (_, ask):
+    for handler, texts in ((streamed("a", "b"), 3), (odd, 2)):
+        async with endpoint("openai", handler) as (_, send):
             options = {"stream_options": {"include_usage": True}} if wanted else {}
-            answer = await ask(call(stream=True, **options))
-            found = await read_events(answer)
-            assert answer.usage == Usage(9, 2, 4)
+            response = await send(call(stream=True, **options))
+            found = await read_events(response)
+            assert response.usage == Usage(9, 2, 4)
             assert len([one for one in found if one["choices"]]) == texts
-            assert len(found) == texts + (wanted and way is not odd)
+            assert len(found) == texts + (wanted and handler is not odd)
 
 
 async def test_broken_stream_has_estimated_usage() -> None:
-    async with endpoint("openai", events(chunk("a"), chunk("b"), chunk("c"), end=b"")) as (_, ask):
-        answer = await ask(call(stream=True))
-        over: list[Any] = []
-        answer.when_read(lambda error, usage: over.append((type(error), usage)))
+    async with endpoint("openai", events(chunk("a"), chunk("b"), chunk("c"), end=b"")) as (_, send):
+        response = await send(call(stream=True))
+        completions: list[Any] = []
+        response.when_read(lambda error, usage: completions.append((type(error), usage)))
         with pytest.raises(RemoteError, match="closed the connection mid-response"):
-            await answer.read()
-        assert over == [(RemoteError, Usage(0, 3, 0, estimated=True))]
+            await response.read()
+        assert completions == [(RemoteError, Usage(0, 3, 0, estimated=True))]
 
 
 async def test_unsupported_stream_options_are_dropped() -> None:
-    async def old(asked: RecordedRequest, write: Write) -> None:
-        refused = whole(400, {"error": {"message": "extra field stream_options"}})
-        await (refused if "stream_options" in asked.json else events(chunk("a"), "[DONE]"))(asked, write)
+    async def old(request: RecordedRequest, write: Write) -> None:
+        reject = whole(400, {"error": {"message": "extra field stream_options"}})
+        await (reject if "stream_options" in request.json else events(chunk("a"), "[DONE]"))(request, write)
 
-    async with endpoint("openai", old) as (stub, ask):
+    async with endpoint("openai", old) as (stub, send):
         for _ in range(2):
-            assert len(await read_events(await ask(call(stream=True)))) == 1
+            assert len(await read_events(await send(call(stream=True)))) == 1
         assert len(stub.asked) == 3  # it remembers
 
 
 async def test_leading_error_event_becomes_an_error_response() -> None:
     error = {"error": {"message": "slow down, try again in 1.5s", "type": "rate_limit_error", "code": None}}
-    async with endpoint("openai", events(error)) as (_, ask):
-        answer = await ask(call(stream=True))
-        assert (answer.status, answer.headers["retry-after-ms"]) == (429, "1500")
+    async with endpoint("openai", events(error)) as (_, send):
+        response = await send(call(stream=True))
+        assert (response.status, response.headers["retry-after-ms"]) == (429, "1500")
 
 
 @pytest.mark.parametrize(
@@ -140,44 +140,44 @@ async def test_leading_error_event_becomes_an_error_response() -> None:
     ],
 )
 async def test_invalid_response_raises_a_clear_error(way: StubHandler, match: str) -> None:
-    async with endpoint("openai", way) as (_, ask):
+    async with endpoint("openai", way) as (_, send):
         with pytest.raises(Exception, match=match):
-            await ask(call(stream=match == "sent an empty response"))
+            await send(call(stream=match == "sent an empty response"))
 
 
 async def test_connections_are_reused_and_aborted_on_early_close() -> None:
-    async with endpoint("openai", completion("a"), completion("b"), events("x", "y", pause_s=60)) as (stub, ask):
-        await ask(call())
-        await ask(call())
+    async with endpoint("openai", completion("a"), completion("b"), events("x", "y", pause_s=60)) as (stub, send):
+        await send(call())
+        await send(call())
         assert stub.connections == 1
-        answer = await ask(call(stream=True))
-        await answer.aclose()
+        response = await send(call(stream=True))
+        await response.aclose()
         await stub.asked[2].gone.wait()
 
 
 async def test_stale_pooled_connection_is_retried() -> None:
     closing = raw(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}", then_close=True)
-    async with endpoint("openai", closing) as (stub, ask):
+    async with endpoint("openai", closing) as (stub, send):
         for _ in range(5):
-            assert (await ask(call())).status == 200
+            assert (await send(call())).status == 200
         assert len(stub.asked) == 5
 
 
 # API fallback.
 
 
-def only_chat(*ways: StubHandler) -> StubHandler:
+def only_chat(*handlers: StubHandler) -> StubHandler:
     """Simulate a server that only supports chat completions."""
 
-    async def way(asked: RecordedRequest, write: Write) -> None:
-        known = asked.path.endswith("chat/completions")
-        await (ways[0] if known else whole(404, {"detail": "Not Found"}))(asked, write)
+    async def handler(request: RecordedRequest, write: Write) -> None:
+        known = request.path.endswith("chat/completions")
+        await (handlers[0] if known else whole(404, {"detail": "Not Found"}))(request, write)
 
-    return way
+    return handler
 
 
 async def test_messages_request_falls_back_to_chat() -> None:
-    async with endpoint("openai", only_chat(completion("hello"))) as (stub, ask):
+    async with endpoint("openai", only_chat(completion("hello"))) as (stub, send):
         body = {
             "max_tokens": 50,
             "system": "Be brief.",
@@ -189,20 +189,20 @@ async def test_messages_request_falls_back_to_chat() -> None:
                 {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "t1", "content": "a cat"}]},
             ],
         }
-        answer = await ask(call("messages", **body))
-        found = json.loads(await answer.read())
+        response = await send(call("messages", **body))
+        found = json.loads(await response.read())
         assert found["content"] == [{"type": "text", "text": "hello"}]
         assert (found["stop_reason"], found["usage"]["input_tokens"]) == ("end_turn", 5)  # 4 came from the cache
-        asked = stub.asked[-1].json
-        assert [message["role"] for message in asked["messages"]] == ["system", "user", "assistant", "tool"]
-        assert asked["messages"][2]["tool_calls"][0]["function"] == {"name": "look", "arguments": '{"a":1}'}
-        assert (asked["stop"], asked["max_tokens"]) == (["END"], 50)
-        await ask(call("messages", max_tokens=5))
+        sent = stub.asked[-1].json
+        assert [message["role"] for message in sent["messages"]] == ["system", "user", "assistant", "tool"]
+        assert sent["messages"][2]["tool_calls"][0]["function"] == {"name": "look", "arguments": '{"a":1}'}
+        assert (sent["stop"], sent["max_tokens"]) == (["END"], 50)
+        await send(call("messages", max_tokens=5))
         assert len(stub.asked) == 3  # it remembers
 
 
 async def test_chat_stream_translates_to_messages_and_responses_events() -> None:
-    async def way(asked: RecordedRequest, write: Write) -> None:
+    async def handler(request: RecordedRequest, write: Write) -> None:
         function = {"name": "look", "arguments": ""}
         called = {"tool_calls": [{"index": 0, "id": "t1", "type": "function", "function": function}]}
         grown = {"tool_calls": [{"index": 0, "function": {"arguments": '{"a":1}'}}]}
@@ -210,18 +210,18 @@ async def test_chat_stream_translates_to_messages_and_responses_events() -> None
         last = {"index": 0, "delta": {}, "finish_reason": "tool_calls"}
         tools = [{**chunk(), "choices": [one]} for one in (*deltas, last)]
         usage = {**chunk(), "choices": [], "usage": USAGE}
-        await events(chunk("hel"), chunk("lo"), *tools, usage, "[DONE]")(asked, write)
+        await events(chunk("hel"), chunk("lo"), *tools, usage, "[DONE]")(request, write)
 
-    async with endpoint("openai", only_chat(way)) as (_, ask):
-        answer = await ask(call("messages", stream=True, max_tokens=5))
-        found = await read_events(answer)
+    async with endpoint("openai", only_chat(handler)) as (_, send):
+        response = await send(call("messages", stream=True, max_tokens=5))
+        found = await read_events(response)
         block = ["content_block_start", "content_block_delta", "content_block_stop"]
         kinds = [one["type"] for one in found]
         assert kinds == ["message_start", *block[:2], *block[1:], *block, "message_delta", "message_stop"]
         assert found[-2]["delta"]["stop_reason"] == "tool_use"
-        assert (found[-2]["usage"]["output_tokens"], answer.usage) == (2, Usage(9, 2, 4))
+        assert (found[-2]["usage"]["output_tokens"], response.usage) == (2, Usage(9, 2, 4))
 
-        found = await read_events(await ask(call("responses", stream=True, input="hi")))
+        found = await read_events(await send(call("responses", stream=True, input="hi")))
         assert [one["sequence_number"] for one in found] == list(range(len(found)))
         done = found[-1]["response"]
         assert (found[-1]["type"], done["status"], done["usage"]["input_tokens"]) == (
@@ -234,12 +234,12 @@ async def test_chat_stream_translates_to_messages_and_responses_events() -> None
 
 
 async def test_error_uses_the_client_format() -> None:
-    refused = whole(429, {"error": {"message": "too much", "type": "x", "code": "insufficient_quota"}})
-    async with endpoint("openai", only_chat(refused)) as (_, ask):
-        answer = await ask(call("messages", max_tokens=5))
-        error = json.loads(await answer.read())
+    reject = whole(429, {"error": {"message": "too much", "type": "x", "code": "insufficient_quota"}})
+    async with endpoint("openai", only_chat(reject)) as (_, send):
+        response = await send(call("messages", max_tokens=5))
+        error = json.loads(await response.read())
         assert error == {"type": "error", "error": {"type": "rate_limit_error", "message": "too much"}}
-        assert answer.headers["x-should-retry"] == "false"
+        assert response.headers["x-should-retry"] == "false"
 
 
 # Anthropic API.
@@ -256,35 +256,39 @@ MESSAGE = {
 
 
 async def test_anthropic_chat() -> None:
-    async with endpoint("anthropic", whole(200, MESSAGE)) as (stub, ask):
-        picture = {"type": "image_url", "image_url": {"url": "data:image/png;base64,iVBORw0KGgo="}}
+    async with endpoint("anthropic", whole(200, MESSAGE)) as (stub, send):
+        image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,iVBORw0KGgo="}}
         messages = [
             {"role": "system", "content": "Be brief."},
-            {"role": "user", "content": [{"type": "text", "text": "?"}, picture]},
+            {"role": "user", "content": [{"type": "text", "text": "?"}, image]},
             {"role": "assistant", "tool_calls": [{"id": "t1", "function": {"name": "look", "arguments": '{"a":1}'}}]},
             {"role": "tool", "tool_call_id": "t1", "content": "a cat"},
         ]
-        answer = await ask(call(messages=messages, tools=[TOOL], tool_choice="required", top_k=5, temperature=1.5))
-        found = json.loads(await answer.read())
+        response = await send(call(messages=messages, tools=[TOOL], tool_choice="required", top_k=5, temperature=1.5))
+        found = json.loads(await response.read())
         assert found["choices"][0]["message"]["content"] == "hello"
         assert found["choices"][0]["message"]["tool_calls"][0]["function"] == {"name": "look", "arguments": "{}"}
-        assert (found["choices"][0]["finish_reason"], answer.usage) == (
+        assert (found["choices"][0]["finish_reason"], response.usage) == (
             "tool_calls",
             Usage(10, 7, 4, details=UsageDetails(written=1)),
         )
-        (asked,) = stub.asked
-        assert (asked.path, asked.headers["anthropic-version"]) == ("/v1/messages", "2023-06-01")
-        assert asked.json["max_tokens"] == 4096
-        assert [message["role"] for message in asked.json["messages"]] == ["user", "assistant", "user"]
-        assert asked.json["messages"][0]["content"][1]["source"]["media_type"] == "image/png"
-        assert (asked.json["tool_choice"], asked.json["top_k"], asked.json["temperature"]) == ({"type": "any"}, 5, 1)
+        (request,) = stub.asked
+        assert (request.path, request.headers["anthropic-version"]) == ("/v1/messages", "2023-06-01")
+        assert request.json["max_tokens"] == 4096
+        assert [message["role"] for message in request.json["messages"]] == ["user", "assistant", "user"]
+        assert request.json["messages"][0]["content"][1]["source"]["media_type"] == "image/png"
+        assert (request.json["tool_choice"], request.json["top_k"], request.json["temperature"]) == (
+            {"type": "any"},
+            5,
+            1,
+        )
 
 
 async def test_anthropic_stream_in_both_formats() -> None:
-    begun = {**MESSAGE, "content": [], "usage": {**MESSAGE["usage"], "output_tokens": 1}}  # type: ignore[dict-item]
+    initial_message = {**MESSAGE, "content": [], "usage": {**MESSAGE["usage"], "output_tokens": 1}}  # type: ignore[dict-item]
     text = {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "hello"}}
-    way = events(
-        {"type": "message_start", "message": begun},
+    handler = events(
+        {"type": "message_start", "message": initial_message},
         {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}},
         {"type": "ping"},
         text,
@@ -292,14 +296,14 @@ async def test_anthropic_stream_in_both_formats() -> None:
         {"type": "message_delta", "delta": {"stop_reason": "max_tokens"}, "usage": {"output_tokens": 7}},
         {"type": "message_stop"},
     )
-    async with endpoint("anthropic", way) as (_, ask):
-        answer = await ask(call("messages", stream=True))
-        assert len(await read_events(answer)) == 7
-        assert answer.usage == Usage(10, 7, 4, details=UsageDetails(written=1))
-        answer = await ask(call(stream=True))
-        found = await read_events(answer)
+    async with endpoint("anthropic", handler) as (_, send):
+        response = await send(call("messages", stream=True))
+        assert len(await read_events(response)) == 7
+        assert response.usage == Usage(10, 7, 4, details=UsageDetails(written=1))
+        response = await send(call(stream=True))
+        found = await read_events(response)
         assert "".join(one["choices"][0]["delta"].get("content", "") for one in found) == "hello"
-        assert (found[-1]["choices"][0]["finish_reason"], answer.usage) == (
+        assert (found[-1]["choices"][0]["finish_reason"], response.usage) == (
             "length",
             Usage(10, 7, 4, details=UsageDetails(written=1)),
         )
@@ -307,20 +311,20 @@ async def test_anthropic_stream_in_both_formats() -> None:
 
 async def test_broken_anthropic_stream_has_estimated_usage() -> None:
     text = {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "a"}}
-    way = events({"type": "message_start", "message": {**MESSAGE, "content": []}}, text, text, end=b"")
-    async with endpoint("anthropic", way) as (_, ask):
-        answer = await ask(call("messages", stream=True))
+    handler = events({"type": "message_start", "message": {**MESSAGE, "content": []}}, text, text, end=b"")
+    async with endpoint("anthropic", handler) as (_, send):
+        response = await send(call("messages", stream=True))
         with pytest.raises(RemoteError):
-            await answer.read()
-        assert answer.usage is not None
-        assert (answer.usage.prompt, answer.usage.estimated) == (10, True)
-        assert answer.usage.completion >= 2
+            await response.read()
+        assert response.usage is not None
+        assert (response.usage.prompt, response.usage.estimated) == (10, True)
+        assert response.usage.completion >= 2
 
 
 async def test_anthropic_rejects_embeddings() -> None:
-    async with endpoint("anthropic", completion("x")) as (_, ask):
+    async with endpoint("anthropic", completion("x")) as (_, send):
         with pytest.raises(InvalidInput, match="does not support embeddings"):
-            await ask(call("embeddings", input="x"))
+            await send(call("embeddings", input="x"))
 
 
 # Gemini API.
@@ -332,11 +336,11 @@ COUNTED = {"promptTokenCount": 9, "candidatesTokenCount": 2, "thoughtsTokenCount
 async def test_gemini_chat() -> None:
     called = {"functionCall": {"name": "look", "args": {"a": 1}}, "thoughtSignature": "sig"}
     candidate = {"content": {"parts": [called]}, "finishReason": "STOP"}
-    way = whole(200, {"candidates": [candidate], "usageMetadata": COUNTED})
-    async with endpoint("gemini", way) as (stub, ask):
-        answer = await ask(call(tools=[TOOL], max_tokens=50))
-        choice = json.loads(await answer.read())["choices"][0]
-        assert (choice["finish_reason"], answer.usage) == ("tool_calls", Usage(9, 7))
+    handler = whole(200, {"candidates": [candidate], "usageMetadata": COUNTED})
+    async with endpoint("gemini", handler) as (stub, send):
+        response = await send(call(tools=[TOOL], max_tokens=50))
+        choice = json.loads(await response.read())["choices"][0]
+        assert (choice["finish_reason"], response.usage) == ("tool_calls", Usage(9, 7))
         assert stub.asked[0].path == "/v1/models/real-name:generateContent"
         assert stub.asked[0].json["generationConfig"] == {"maxOutputTokens": 50}
 
@@ -344,7 +348,7 @@ async def test_gemini_chat() -> None:
             choice["message"],
             {"role": "tool", "tool_call_id": choice["message"]["tool_calls"][0]["id"], "content": "cat"},
         ]
-        await ask(call(messages=[{"role": "user", "content": "hi"}, *back]))
+        await send(call(messages=[{"role": "user", "content": "hi"}, *back]))
         _, model, result = stub.asked[1].json["contents"]
         assert model["parts"] == [called]
         assert result["parts"][0]["functionResponse"] == {"name": "look", "response": {"result": "cat"}}
@@ -353,12 +357,12 @@ async def test_gemini_chat() -> None:
 async def test_gemini_stream_and_embeddings() -> None:
     first = {"candidates": [{"content": {"parts": [{"text": "hel"}]}}], "usageMetadata": {"promptTokenCount": 9}}
     last = {"candidates": [{**CANDIDATE, "content": {"parts": [{"text": "lo"}]}}], "usageMetadata": COUNTED}
-    async with endpoint("gemini", events(first, last)) as (stub, ask):
-        answer = await ask(call(stream=True))
-        assert "".join(one["choices"][0]["delta"]["content"] for one in await read_events(answer)) == "hello"
-        assert answer.usage == Usage(9, 7)
+    async with endpoint("gemini", events(first, last)) as (stub, send):
+        response = await send(call(stream=True))
+        assert "".join(one["choices"][0]["delta"]["content"] for one in await read_events(response)) == "hello"
+        assert response.usage == Usage(9, 7)
         stub.answer_by(whole(200, {"embeddings": [{"values": [0.5, 1.0]}, {"values": [2.0, 0.0]}]}))
-        found = json.loads(await (await ask(call("embeddings", input=["a", "b"]))).read())
+        found = json.loads(await (await send(call("embeddings", input=["a", "b"]))).read())
         assert [one["embedding"] for one in found["data"]] == [[0.5, 1.0], [2.0, 0.0]]
 
 
@@ -386,8 +390,8 @@ async def test_retry_hints_are_normalized(
     api: str, status: int, headers: dict[str, str], error: dict[str, Any], wait_ms: str | None
 ) -> None:
     """wait_ms: "" means no delay was given, and None a permanent error."""
-    async with endpoint(api, whole(status, {"error": error}, headers)) as (_, ask):
-        answer = await ask(call())
-        assert answer.status == status
-        assert answer.headers.get("x-should-retry") == ("false" if wait_ms is None else None)
-        assert answer.headers.get("retry-after-ms", "") == (wait_ms or "")
+    async with endpoint(api, whole(status, {"error": error}, headers)) as (_, send):
+        response = await send(call())
+        assert response.status == status
+        assert response.headers.get("x-should-retry") == ("false" if wait_ms is None else None)
+        assert response.headers.get("retry-after-ms", "") == (wait_ms or "")

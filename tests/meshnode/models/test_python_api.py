@@ -15,16 +15,16 @@ from meshnode.models import python_api
 from meshnode.models.request_types import Answer, Call
 
 
-class Asked(Exception):
+class RequestCaptured(Exception):
     """Raised with the request that reached the backend."""
 
 
-async def ask(call: Call) -> Answer:
-    raise Asked(call)
+async def capture(call: Call) -> Answer:
+    raise RequestCaptured(call)
 
 
-async def streamed(*given: Any, **fields: Any) -> list[str]:
-    return [text async for text in python_api.stream(*given, **fields)]
+async def streamed(*args: Any, **fields: Any) -> list[str]:
+    return [text async for text in python_api.stream(*args, **fields)]
 
 
 WRONG: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
@@ -46,9 +46,9 @@ WRONG: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
 async def test_invalid_chat_arguments_are_rejected(
     way: Callable[..., Any], given: tuple[Any, ...], fields: dict[str, Any], said: str
 ) -> None:
-    with pytest.raises(InvalidInput) as refused:
-        await way(ask, *given, **fields)
-    assert str(refused.value).startswith(said)
+    with pytest.raises(InvalidInput) as raised:
+        await way(capture, *given, **fields)
+    assert str(raised.value).startswith(said)
 
 
 @pytest.mark.parametrize(
@@ -60,9 +60,9 @@ async def test_invalid_chat_arguments_are_rejected(
     ],
 )
 async def test_invalid_embed_arguments_are_rejected(given: tuple[Any, ...], said: str) -> None:
-    with pytest.raises(InvalidInput) as refused:
-        await python_api.embed(ask, *given)
-    assert str(refused.value).startswith(said)
+    with pytest.raises(InvalidInput) as raised:
+        await python_api.embed(capture, *given)
+    assert str(raised.value).startswith(said)
 
 
 async def test_any_serializable_object_can_be_a_message() -> None:
@@ -71,9 +71,9 @@ async def test_any_serializable_object_can_be_a_message() -> None:
         role: str
         content: str
 
-    with pytest.raises(Asked) as asked:
-        await python_api.chat(ask, "small", iter([Message("user", "why"), {"role": "user", "content": "how"}]))  # type: ignore[arg-type]
-    assert json.loads(asked.value.args[0].body)["messages"] == [
+    with pytest.raises(RequestCaptured) as captured:
+        await python_api.chat(capture, "small", iter([Message("user", "why"), {"role": "user", "content": "how"}]))  # type: ignore[arg-type]
+    assert json.loads(captured.value.args[0].body)["messages"] == [
         {"role": "user", "content": "why"},
         {"role": "user", "content": "how"},
     ]

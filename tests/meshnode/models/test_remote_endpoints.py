@@ -19,7 +19,7 @@ NODE = "fca69f5e8ae8a861d431d673ffe371d1"
 
 
 class Dying:
-    """A mesh whose only other node dies, and is forgotten at once."""
+    """A mesh whose only other node dies, and is forgotten immediately."""
 
     def __init__(self, names: dict[str, str], *parts: ResponsePart) -> None:
         self._names = names
@@ -52,9 +52,9 @@ async def test_error_names_the_dead_node(stream: bool, parts: tuple[ResponsePart
     names = {NODE: "b"}
     peers = RemoteEndpoints(Dying(names, *parts), lambda: names)  # type: ignore[arg-type]
     peers.merge(NODE, [Offer("small", 1)])
-    place = peers.of("small")[NODE]
+    endpoint = peers.of("small")[NODE]
     with pytest.raises(MeshError) as raised:
-        await (await place.answer(Call("small", "chat", b"{}", stream=stream))).read()
+        await (await endpoint.answer(Call("small", "chat", b"{}", stream=stream))).read()
     assert str(raised.value) == told
 
 

@@ -30,9 +30,9 @@ FAILED = {"type": "response.failed", "response": {"error": {"code": "rate_limit_
 OVERLOADED = {"type": "error", "error": {"type": "overloaded_error", "message": "engine fault"}}
 
 
-def request(form: Form = "chat", *, stream: bool = False, cache_control: str = "") -> Call:
+def request(api_format: Form = "chat", *, stream: bool = False, cache_control: str = "") -> Call:
     body = json.dumps({"temperature": 0, "stream": stream}).encode()
-    return Call("m", form, body, stream, cache_control=cache_control)
+    return Call("m", api_format, body, stream, cache_control=cache_control)
 
 
 class CachedEndpoint:

@@ -55,17 +55,17 @@ async def started(producer: Mock | None = None) -> tuple[PushSource, Answer]:
 
 
 async def test_tokens_are_written_in_the_callback_without_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
-    source, answer = await started()
+    source, response = await started()
     written, settled = [], []
-    answer.when_read(lambda error, usage: settled.append((error, usage.completion)))
-    piping = asyncio.create_task(answer.chunks.pipe(lambda chunk: written.append(chunk) or True))
+    response.when_read(lambda error, usage: settled.append((error, usage.completion)))
+    piping = asyncio.create_task(response.chunks.pipe(lambda chunk: written.append(chunk) or True))
     await asyncio.sleep(0)
     with monkeypatch.context() as patch:
         patch.setattr(response_status, "data_of", None)
         patch.setattr("meshnode.models.token_usage.data_of", None)
         for part in (TOKEN, TOKEN[:9], TOKEN[9:]):
             source.feed(part)
-    assert (written, answer.usage.completion) == ([TOKEN] * 3, 3)
+    assert (written, response.usage.completion) == ([TOKEN] * 3, 3)
     source.feed(END)
     source.end()
     await piping
@@ -74,13 +74,13 @@ async def test_tokens_are_written_in_the_callback_without_parsing(monkeypatch: p
 
 async def test_a_full_writer_pauses_the_server_and_loses_nothing() -> None:
     producer, drained, written = Mock(), asyncio.Event(), []
-    source, answer = await started(producer)
+    source, response = await started(producer)
 
     async def drain() -> None:
         if len(written) == 2:
             await drained.wait()
 
-    piping = asyncio.create_task(answer.chunks.pipe(lambda chunk: written.append(chunk) or len(written) != 2, drain))
+    piping = asyncio.create_task(response.chunks.pipe(lambda chunk: written.append(chunk) or len(written) != 2, drain))
     await asyncio.sleep(0)
     source.feed(TOKEN)
     await asyncio.sleep(0)
@@ -99,9 +99,9 @@ async def test_a_full_writer_pauses_the_server_and_loses_nothing() -> None:
 
 async def test_an_error_event_fails_the_pipe_and_aborts_the_server() -> None:
     producer, written, settled = Mock(), [], []
-    source, answer = await started(producer)
-    answer.when_read(lambda error, _: settled.append(error))
-    piping = asyncio.create_task(answer.chunks.pipe(lambda chunk: written.append(chunk) or True))
+    source, response = await started(producer)
+    response.when_read(lambda error, _: settled.append(error))
+    piping = asyncio.create_task(response.chunks.pipe(lambda chunk: written.append(chunk) or True))
     await asyncio.sleep(0)
     error = event_of({"error": {"message": "out of memory"}})
     source.feed(error + END)
@@ -113,18 +113,18 @@ async def test_an_error_event_fails_the_pipe_and_aborts_the_server() -> None:
 
 
 async def test_a_plugin_can_wrap_a_stream() -> None:
-    source, answer = await started()
+    source, response = await started()
     settled = []
-    answer.when_read(lambda error, _: settled.append(error))
+    response.when_read(lambda error, _: settled.append(error))
 
     async def upper(chunks):
         async for chunk in chunks:
             yield chunk.upper()
 
-    answer.through(upper)
+    response.through(upper)
     source.feed(END)
     source.end()
-    assert (await answer.read(), settled) == ((TOKEN + END).upper(), [None])
+    assert (await response.read(), settled) == ((TOKEN + END).upper(), [None])
 
 
 @pytest.mark.parametrize("first", [chat(), chat(1), {"type": "content_block_delta"}, {"candidates": [{}]}])

@@ -18,8 +18,8 @@ def refuses(after_s: int) -> StubHandler:
 
 
 async def test_reload_clears_a_cooldown() -> None:
-    async with Stub(refuses(3600)) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, asking):
-        for node in (offering, asking):
+    async with Stub(refuses(3600)) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, client):
+        for node in (offering, client):
             for _ in range(2):
                 with pytest.raises(Overloaded, match=r"Rate limit reached.* in (1 h|59 min.*), or after `meshnode mod"):
                     await node.models.chat("small", "hi")
@@ -27,19 +27,19 @@ async def test_reload_clears_a_cooldown() -> None:
         stub.answer_by(completion("hello"))
         assert (await offering.models.reload())["retried"] == ["small"]
         assert "retried" not in await offering.models.reload()
-        assert (await asking.models.chat("small", "hi")).text == "hello"
+        assert (await client.models.chat("small", "hi")).text == "hello"
 
 
 async def test_reload_wakes_waiting_requests_on_all_nodes() -> None:
     async with Stub(refuses(300)) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
-        asked = [asyncio.ensure_future(node.models.chat("small", f"hi {node.name}")) for node in nodes]
+        pending = [asyncio.ensure_future(node.models.chat("small", f"hi {node.name}")) for node in nodes]
         await until(lambda: [offer.state for _, offer in nodes[1].models.offers()] == ["busy"])
         await until(lambda: all(node.models._dispatcher.waits._waiting for node in nodes))
         stub.answer_by(completion("hello"))
         await nodes[0].models.reload(try_again=False)
-        assert not any(one.done() for one in asked)
+        assert not any(one.done() for one in pending)
         await nodes[0].models.reload()
-        assert [one.text for one in await asyncio.wait_for(asyncio.gather(*asked), 20)] == ["hello"] * 2
+        assert [one.text for one in await asyncio.wait_for(asyncio.gather(*pending), 20)] == ["hello"] * 2
 
 
 def test_duration_formatting() -> None:

@@ -27,32 +27,32 @@ class Paced:
         self._running = running  # shared by all servers; one entry per request
         self.answered = self.most = 0
 
-    async def __call__(self, asked: RecordedRequest, write: Write) -> None:
+    async def __call__(self, request: RecordedRequest, write: Write) -> None:
         async with self._places:
             self._running.append(self)
             self.most = max(self.most, len(self._running))
             await asyncio.sleep(TOKENS * TOKEN_S)
             self._running.remove(self)
         self.answered += 1
-        await completion("hello", usage={"prompt_tokens": 1, "completion_tokens": TOKENS})(asked, write)
+        await completion("hello", usage={"prompt_tokens": 1, "completion_tokens": TOKENS})(request, write)
 
 
 async def tokens_s(base: str, key: str) -> float:
     """Measure tokens per second with OpenAI's client and eight concurrent requests."""
-    at_once = asyncio.Semaphore(8)
+    concurrency = asyncio.Semaphore(8)
     loop = asyncio.get_running_loop()
     async with openai.AsyncOpenAI(base_url=base, api_key=key) as client:
 
-        async def ask(number: int) -> int:
-            async with at_once:
+        async def send(number: int) -> int:
+            async with concurrency:
                 question = [{"role": "user", "content": f"question {number}"}]
-                answer = await client.chat.completions.create(model="small", messages=question)
-            return answer.usage.completion_tokens
+                response = await client.chat.completions.create(model="small", messages=question)
+            return response.usage.completion_tokens
 
-        await ask(-1)  # to connect
-        began = loop.time()
-        tokens = sum(await asyncio.gather(*map(ask, range(CALLS))))
-        return tokens / (loop.time() - began)
+        await send(-1)  # to connect
+        started_at = loop.time()
+        tokens = sum(await asyncio.gather(*map(send, range(CALLS))))
+        return tokens / (loop.time() - started_at)
 
 
 @pytest.mark.usefixtures("equal_speeds")

@@ -32,16 +32,16 @@ class Program:
             raise InvalidInput("its inputs are a mapping by name, not a NoneType")
         n = unpack(task.example)["n"]
         self.runs[str(task.state), n] += 1
-        asked = n + state.get("variables", {}).get("skew", 0)
-        nearest = min(state.get("demos", []), key=lambda demo: abs(int(demo["n"]) - asked), default=None)
+        target = n + state.get("variables", {}).get("skew", 0)
+        nearest = min(state.get("demos", []), key=lambda demo: abs(int(demo["n"]) - target), default=None)
         prediction = {"answer": nearest["answer"] if nearest else "unknown", "why": "it is near"}
         return TaskReply(pack(prediction), float(prediction["answer"] == unpack(task.example)["answer"]))
 
 
 def mesh_with(program: Program, *, nodes: int = 2, slots: int = 8) -> MeshStandIn:
-    made = [Node(f"n{number}", {"qa": lambda inputs: inputs}, slots) for number in range(nodes)]
-    for node in made:
+    members = [Node(f"n{number}", {"qa": lambda inputs: inputs}, slots) for number in range(nodes)]
+    for node in members:
         node.answer = program.answer
-    mesh = MeshStandIn(client(), *made)
+    mesh = MeshStandIn(client(), *members)
     mesh.state = InstantState()
     return mesh

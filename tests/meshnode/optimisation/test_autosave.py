@@ -15,9 +15,9 @@ DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
 
 
 async def optimize(program="reverse", examples=DATA, **options):
-    given = {"variables": {"style": ["plain", "rich"]}, "max_demos": 0, "budget": 3, **options}
+    arguments = {"variables": {"style": ["plain", "rich"]}, "max_demos": 0, "budget": 3, **options}
     async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
-        return await node.optimize(program, examples, **given)
+        return await node.optimize(program, examples, **arguments)
 
 
 @pytest.fixture

@@ -54,6 +54,6 @@ def test_a_single_name_or_no_names_are_accepted() -> None:
     ],
 )
 def test_invalid_variable_values_are_rejected(name: str, given: Any, told: str) -> None:
-    with pytest.raises(InvalidInput) as refused:
+    with pytest.raises(InvalidInput) as raised:
         domains({name: given}, DESCRIBED)
-    assert told in str(refused.value)
+    assert told in str(raised.value)

@@ -22,8 +22,8 @@ from tests.meshnode.optimisation.nearest import Program, examples, mesh_with
 
 
 async def improve(program: Program, **options: Any) -> OptimisationResult:
-    given = {"strategy": "random", "budget": 12, "max_demos": 6, "distributed": True, **options}
-    return await optimize(as_mesh(mesh_with(program)), "qa", examples(), **given)
+    arguments = {"strategy": "random", "budget": 12, "max_demos": 6, "distributed": True, **options}
+    return await optimize(as_mesh(mesh_with(program)), "qa", examples(), **arguments)
 
 
 @pytest.mark.parametrize("strategy", ["random", "bootstrap", "beam", "genetic"])
@@ -39,10 +39,10 @@ async def test_a_better_state_is_found(strategy: str) -> None:
 async def test_demo_examples_are_never_scored() -> None:
     program = Program()
     result = await improve(program)
-    shown = {demo["n"] for trial in result.trials for demo in trial.candidate.state.get("demos", ())}
-    asked = {n for _, n in program.runs}
-    assert len(shown) > 10
-    assert not shown & asked
+    used_as_demos = {demo["n"] for trial in result.trials for demo in trial.candidate.state.get("demos", ())}
+    evaluated = {n for _, n in program.runs}
+    assert len(used_as_demos) > 10
+    assert not used_as_demos & evaluated
 
 
 async def test_variables_are_varied_without_demos() -> None:
@@ -141,9 +141,9 @@ async def test_rate_limit_is_never_exceeded_in_any_window() -> None:
 
     async def one() -> None:
         await pace()
-        went_at = pace._next_at - 0.005  # by the clock itself, this test may be late: it can lose its turn just here
-        assert went_at <= loop.time()
-        at.append(went_at)
+        sent_at = pace._next_at - 0.005  # by the clock itself, this test may be late: it can lose its turn just here
+        assert sent_at <= loop.time()
+        at.append(sent_at)
 
     waiting = [asyncio.create_task(one()) for _ in range(40)]
     waiting[3].cancel()
@@ -155,7 +155,7 @@ async def test_rate_limit_is_never_exceeded_in_any_window() -> None:
 @pytest.mark.parametrize("strategy", ["random", "bootstrap", "genetic"])
 async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp_path: Path) -> None:
     options: dict[str, Any] = {"strategy": strategy, "budget": 10, "parallel": 2, "checkpoint_every": 3}
-    whole = await improve(Program(), **options)
+    uninterrupted = await improve(Program(), **options)
 
     class Cut(Program):
         """Stops responding after a number of runs, to simulate an interruption."""
@@ -179,21 +179,23 @@ async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp
     assert (run.kind, run.state) == ("optimisation", "stopped")
     assert named == [run.run_id]
     journalled = len(store.load_finished(run.run_id, limit=10_000))
-    rest = Program()
-    resumed = await improve(rest, **options, runs=store, run=run.run_id)
-    assert resumed.trials == whole.trials
-    assert resumed.evaluated == sum(rest.runs.values())
+    resumed_program = Program()
+    resumed = await improve(resumed_program, **options, runs=store, run=run.run_id)
+    assert resumed.trials == uninterrupted.trials
+    assert resumed.evaluated == sum(resumed_program.runs.values())
     finished_before = program.runs.keys()
-    assert sum(rest.runs[key] for key in finished_before) <= 140 - journalled, "only what was under way is run again"
+    assert sum(resumed_program.runs[key] for key in finished_before) <= 140 - journalled, (
+        "only work in flight is repeated"
+    )
 
     run = store.load_run(run.run_id)
     assert run.state == "done"
     assert run.summary is not None
-    assert (run.summary["score"], run.summary["state"]) == (whole.score, whole.state)
+    assert (run.summary["score"], run.summary["state"]) == (uninterrupted.score, uninterrupted.state)
     scores = {point.step: point.value for point in store.load_history(run.run_id, "score")}
-    assert scores == {trial.number: trial.score for trial in whole.trials if trial.is_scored}
-    assert len(store.load_history(run.run_id, "score")) == len(scores), "no score is told twice"
-    assert load_trials(store, run.run_id) == whole.trials
+    assert scores == {trial.number: trial.score for trial in uninterrupted.trials if trial.is_scored}
+    assert len(store.load_history(run.run_id, "score")) == len(scores), "no score is reported twice"
+    assert load_trials(store, run.run_id) == uninterrupted.trials
     with pytest.raises(InvalidInput, match="has seed 0, not 5; resume it with its original settings"):
         await improve(Program(), **options, seed=5, runs=store, run=run.run_id)
     store.close()

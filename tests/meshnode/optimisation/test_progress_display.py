@@ -14,12 +14,12 @@ from meshnode.optimisation.results import OptimisationProgress
 from tests.meshnode.evaluation.mesh import as_mesh, double, examples, mesh_of
 
 
-def progress(done: int, **told: Any) -> Progress:
-    given: dict[str, Any] = {
+def progress(done: int, **overrides: Any) -> Progress:
+    defaults: dict[str, Any] = {
         "failed": 2, "total": 40, "score": 61.25, "rate": 8.04, "seconds": 2.0, "seconds_left": 3.7,
         "nodes": {"b": 3, "<a>": 7}, "retries": 0,
     }  # fmt: skip
-    return Progress(done=done, **{**given, **told})
+    return Progress(done=done, **{**defaults, **overrides})
 
 
 def optimising(done: int) -> OptimisationProgress:
@@ -61,12 +61,12 @@ def test_a_notebooks_cell_is_drawn_once_and_then_updated(monkeypatch: pytest.Mon
     drawn: list[tuple[str, str]] = []
 
     class Handle:
-        def update(self, shown: Any) -> None:
-            drawn.append(("update", shown._repr_html_()))
+        def update(self, displayed: Any) -> None:
+            drawn.append(("update", displayed._repr_html_()))
 
-    def display(shown: Any, *, display_id: bool) -> Handle:
+    def display(displayed: Any, *, display_id: bool) -> Handle:
         assert display_id
-        drawn.append(("display", shown._repr_html_()))
+        drawn.append(("display", displayed._repr_html_()))
         return Handle()
 
     shell: Any = SimpleNamespace(kernel=object())
@@ -78,7 +78,7 @@ def test_a_notebooks_cell_is_drawn_once_and_then_updated(monkeypatch: pytest.Mon
     show = meshnode.show_progress("<qa>")
     show(progress(10))
     show(progress(20))
-    assert [how for how, _ in drawn] == ["display", "update"]
+    assert [action for action, _ in drawn] == ["display", "update"]
     assert drawn[0][1] == (
         '<div>&lt;qa&gt; <progress value="10" max="40"></progress> '
         "<code>10/40  score 61.25  2 failed  8.0/s  4 s left  &lt;a&gt; 7, b 3</code></div>"

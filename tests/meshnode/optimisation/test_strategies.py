@@ -38,16 +38,16 @@ def play(name: str, seed: int, rounds: int = 6, **options: Any) -> list[Trial]:
     trials: list[Trial] = []
     candidates: Any = [Candidate({})]
     for _ in range(rounds):
-        learnt: list[Trial] = []
+        history: list[Trial] = []
         for candidate in candidates:
-            shown = candidate.state.get("demos", ())
-            score = 25.0 * sum(demo["n"] % 2 == 0 for demo in shown)
-            demos = [dict(SPACE.demos[place], why="so") for place in candidate.collect if place % 2]
-            learnt.append(
-                Trial(number=len(trials) + len(learnt), candidate=candidate, score=score, examples=1, demos=demos)
+            state_demos = candidate.state.get("demos", ())
+            score = 25.0 * sum(demo["n"] % 2 == 0 for demo in state_demos)
+            demos = [dict(SPACE.demos[index], why="so") for index in candidate.collect if index % 2]
+            history.append(
+                Trial(number=len(trials) + len(history), candidate=candidate, score=score, examples=1, demos=demos)
             )
-        strategy.learn(learnt)
-        trials += learnt
+        strategy.learn(history)
+        trials += history
         candidates = strategy.propose()
     return trials
 
@@ -92,9 +92,9 @@ def test_strategies_build_on_high_scoring_states(name: str) -> None:
 def test_teacher_runs_on_unseen_examples_and_its_predictions_become_demos() -> None:
     trials = play("bootstrap", 0)
     teacher = trials[1].candidate
-    asked = {digest(SPACE.demos[place]) for place in teacher.collect}
-    assert asked
-    assert not asked & {digest(demo) for demo in teacher.state["demos"]}
+    requested = {digest(SPACE.demos[index]) for index in teacher.collect}
+    assert requested
+    assert not requested & {digest(demo) for demo in teacher.state["demos"]}
     later = [demo for trial in trials[2:] for demo in trial.candidate.state["demos"]]
     assert later
     assert all(demo["why"] == "so" for demo in later)
@@ -147,6 +147,6 @@ def test_strategies_register_by_call_and_by_entry_point(tmp_path: Path, monkeypa
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     assert "annealing" in registry.names()
-    made: Any = registry.make("annealing", SPACE, random.Random(0), {"heat": 2.0})
-    assert made.heat == 2.0
+    strategy: Any = registry.make("annealing", SPACE, random.Random(0), {"heat": 2.0})
+    assert strategy.heat == 2.0
     monkeypatch.delitem(sys.modules, "annealing_of_others")

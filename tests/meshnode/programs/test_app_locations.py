@@ -52,8 +52,8 @@ def test_declarations_outside_the_app_file_run(tmp_path: Path) -> None:
 
 
 async def test_app_can_be_given_by_location() -> None:
-    place = f"{__name__}:app"
-    async with meshnode.Node(meshnode.Config(port=0, http=False, workers=0), app=place) as node:
+    location = f"{__name__}:app"
+    async with meshnode.Node(meshnode.Config(port=0, http=False, workers=0), app=location) as node:
         assert node.app is app
     with pytest.raises(
         meshnode.AppError, match=r"app is a module; pass tests.meshnode.programs.test_app_locations.app"

@@ -82,8 +82,8 @@ with meshnode.connect() as mesh:
 os._exit(0)
 """,
     )
-    told, members = done.stdout.splitlines()
-    assert told == "this mesh belongs to the parent process, and a forked child can't use it; connect in the child"
+    output, members = done.stdout.splitlines()
+    assert output == "this mesh belongs to the parent process, and a forked child can't use it; connect in the child"
     assert members == "1"
 
 

@@ -43,9 +43,9 @@ def built(state: dict[str, Any]) -> Any:
     ],
 )
 def test_a_misspelt_or_wrapped_state_is_refused(state: dict[str, Any], told: str) -> None:
-    with pytest.raises((AppError, InvalidInput)) as refused:
+    with pytest.raises((AppError, InvalidInput)) as raised:
         built(state)
-    assert told in str(refused.value)
+    assert told in str(raised.value)
 
 
 def test_program_specific_keys_are_accepted() -> None:
@@ -58,10 +58,10 @@ def test_values_are_checked_before_a_run_begins() -> None:
     described = [{"name": "temperature", "type": "float", "ge": 0.0, "le": 2.0, "choices": []}]
     check_values(b'{"variables": {"temperature": 1, "other": "x"}}', described)
     check_values(b'{"instructions": "x"}', described)
-    for state, told in (
+    for state, message in (
         (b'{"variables": {"temperature": "0.5"}}', "'temperature' must be of type float, not '0.5'"),
         (b'{"variables": {"temperature": 3}}', "at most 2.0"),
         (b"[1]", "not a JSON object"),
     ):
-        with pytest.raises(InvalidInput, match=told):
+        with pytest.raises(InvalidInput, match=message):
             check_values(state, described)

@@ -39,7 +39,7 @@ def routes_of(app: Any) -> list[Route]:
     return [route for route in inner.routes if isinstance(route, Route)]
 
 
-async def beginning(response: httpx.Response) -> str:
+async def first_chunk(response: httpx.Response) -> str:
     """Return the first chunk of an endless response, or "" if none arrives promptly."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.1):
@@ -55,9 +55,12 @@ async def test_every_route_without_a_token_reads_or_is_refused(
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}")
     open_runs(f"file://{tmp_path}").create_run("qa", run_id="kept")
     await node.variables.register("retries", int, 3)
-    said = "401: plain-looking-key is not known, nor is sk-abcdef123456"
-    node.components["model"] = {"status": "degraded", "models": [asdict(Use("tiny", failed=3, failing=3, error=said))]}
-    node.components["workers"] = {"status": "degraded", "given_up": [said], "restarts": 1, "api_key": "anything"}
+    message = "401: plain-looking-key is not known, nor is sk-abcdef123456"
+    node.components["model"] = {
+        "status": "degraded",
+        "models": [asdict(Use("tiny", failed=3, failing=3, error=message))],
+    }
+    node.components["workers"] = {"status": "degraded", "given_up": [message], "restarts": 1, "api_key": "anything"}
     routes = routes_of(build(node, token=TOKEN))
     assert {route.path for route in routes} >= {"/call", "/evaluate", "/leave", "/healthz", "/members"}
     for route in routes:
@@ -68,7 +71,7 @@ async def test_every_route_without_a_token_reads_or_is_refused(
             path = path.replace("/programs/{name}", "/programs/qa")
             endless = path.endswith(("/watch", "/events", "/tap"))  # read only their first chunk
             async with client.stream(method, path, params={"text": "x"} if "search" in path else None) as response:
-                text = await beginning(response) if endless else (await response.aread()).decode()
+                text = await first_chunk(response) if endless else (await response.aread()).decode()
             if path == "/models/keys":
                 assert response.status_code == 401
             elif method in ("GET", "HEAD"):
@@ -167,7 +170,7 @@ async def test_members_have_exactly_the_public_fields(client: httpx.AsyncClient)
         "role": "node",
         "slots": 8,
         "busy": 2,
-        "round_trip_s": None,  # nobody probes itself
+        "round_trip_s": None,  # a node does not probe itself
     }
     assert members[1]["round_trip_s"] == 0.0125
 
@@ -179,11 +182,11 @@ async def test_an_event_and_a_query_reach_the_node_and_bad_ones_are_refused(
     assert (await client.post("/event", json={"name": "deploy", "payload": 2})).status_code == 401
     assert (await client.post("/event", json={"name": "deploy", "payload": 2}, headers=bearer)).status_code == 200
     assert node.events.sent == [("deploy", 2)]
-    answer = await client.post("/query", json={"name": "echo", "payload": "x", "timeout_s": 2}, headers=bearer)
-    assert answer.json() == {"asked": 1, "answers": [{"name": "node-a", "node_id": "aa", "answer": ["x", 2.0]}]}
-    refused = await client.post("/query", json={"name": "echo", "timeout_s": 0}, headers=bearer)
-    assert refused.status_code == 400
-    assert "timeout_s" in refused.json()["error"]["message"]
+    response = await client.post("/query", json={"name": "echo", "payload": "x", "timeout_s": 2}, headers=bearer)
+    assert response.json() == {"asked": 1, "answers": [{"name": "node-a", "node_id": "aa", "answer": ["x", 2.0]}]}
+    rejected = await client.post("/query", json={"name": "echo", "timeout_s": 0}, headers=bearer)
+    assert rejected.status_code == 400
+    assert "timeout_s" in rejected.json()["error"]["message"]
 
 
 async def test_programs_list_only_live_nodes(client: httpx.AsyncClient) -> None:
@@ -312,9 +315,9 @@ async def test_disconnect_cancels_the_call(node: StandIn, server: HttpServer) ->
 async def test_evaluation_streams_progress_then_the_result(node: StandIn, client: httpx.AsyncClient) -> None:
     lines = [{"program": "qa", "metric": "exact", "distributed": False}, *({"q": i} for i in range(1000))]
     content = "\n".join(json.dumps(line) for line in lines)
-    answer = [json.loads(line) async for line in stream(client, content.encode())]
-    assert answer[-1] == {"result": {"score": 100.0, "examples": 1000, "metric": "exact", "distributed": False}}
-    assert all(set(line) == {"progress"} for line in answer[:-1])
+    events = [json.loads(line) async for line in stream(client, content.encode())]
+    assert events[-1] == {"result": {"score": 100.0, "examples": 1000, "metric": "exact", "distributed": False}}
+    assert all(set(line) == {"progress"} for line in events[:-1])
     assert node.evaluated == lines[1:]
 
 
@@ -375,7 +378,7 @@ async def test_a_stalled_evaluation_stops_the_sender(node: StandIn, server: Http
 async def test_a_bad_evaluation_is_refused_and_named(
     client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch, content: bytes, status: int, code: str, message: str
 ) -> None:
-    monkeypatch.setattr(evaluate, "HEARTBEAT_S", 3600.0)  # a beat on a busy machine would answer 200 before the error
+    monkeypatch.setattr(evaluate, "HEARTBEAT_S", 3600.0)  # under load, a heartbeat would send 200 before the error
     response = await client.post("/evaluate", content=content, headers=BEARER)
     assert response.status_code == status
     assert response.json()["error"]["code"] == code
@@ -407,7 +410,7 @@ async def test_disconnect_cancels_the_evaluation(node: StandIn, server: HttpServ
 
 
 async def test_garbage_does_not_stop_the_server(client: httpx.AsyncClient, server: HttpServer) -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
     starts = [
         b"",
         b"GET / HTTP/1.1\r\n",
@@ -417,9 +420,9 @@ async def test_garbage_does_not_stop_the_server(client: httpx.AsyncClient, serve
     ]
     for turn in range(100):
         reader, writer = await asyncio.open_connection(*server.address.rsplit(":", 1))
-        writer.write(starts[turn % len(starts)] + chance.randbytes(chance.choice((1, 100, 5000, 200_000))))
+        writer.write(starts[turn % len(starts)] + rng.randbytes(rng.choice((1, 100, 5000, 200_000))))
         writer.write_eof()
-        # Whatever it answers, the connection ends.
+        # Whatever the response, the connection ends.
         with contextlib.suppress(ConnectionError):
             await asyncio.wait_for(reader.read(), PATIENCE_S)
         writer.close()
@@ -445,11 +448,11 @@ async def test_shutdown_ends_an_evaluation_without_logging_a_crash(node: StandIn
     hanging = await post_raw(server, "/call", b'{"method": "hang"}')
     async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
         lines = b'{"program": "qa", "metric": "exact"}\n{"q": 1}\n'
-        asked = asyncio.create_task(client.post("/evaluate", content=lines, headers=BEARER))
+        pending = asyncio.create_task(client.post("/evaluate", content=lines, headers=BEARER))
         await asyncio.wait_for(node.working.wait(), PATIENCE_S)
         await until(lambda: node.evaluated, "the evaluation")
         await asyncio.wait_for(server.close(), PATIENCE_S)
-        last = json.loads((await asked).text.splitlines()[-1])
+        last = json.loads((await pending).text.splitlines()[-1])
     hanging.close()
     assert last["error"]["code"] == "unreachable"
     assert "was stopped before the evaluation ended" in last["error"]["message"]
@@ -501,8 +504,8 @@ async def post_raw(server: HttpServer, path: str, body: bytes) -> asyncio.Stream
 async def test_request_cancelled_by_shutdown_gets_the_reason(
     node: StandIn, server: HttpServer, client: httpx.AsyncClient, failure: Exception | None, code: str
 ) -> None:
-    asked = asyncio.ensure_future(client.post("/call", json={"method": "hang"}, headers=BEARER))
+    pending = asyncio.ensure_future(client.post("/call", json={"method": "hang"}, headers=BEARER))
     await node.working.wait()
     node.standing, node.failure = "leaving", failure
     await server.close()
-    assert (await asked).json()["error"]["code"] == code
+    assert (await pending).json()["error"]["code"] == code

@@ -58,9 +58,13 @@ async def test_health_and_metrics_report_priced_model_usage() -> None:
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:
             await node.evaluate("waits", [{"question": "Hi", "answer": "hello"}], metric="exact")
             async with httpx.AsyncClient(base_url=f"http://{node.ready['http']}", timeout=30) as client:
-                (told,) = (await client.get("/health")).raise_for_status().json()["components"]["model"]["models"]
-                assert (told["model"], told["answered"]) == ("small", 2)
-                assert told["cost_usd"] == pytest.approx((told["prompt_tokens"] + 2 * told["completion_tokens"]) / 1e6)
+                (model_status,) = (
+                    (await client.get("/health")).raise_for_status().json()["components"]["model"]["models"]
+                )
+                assert (model_status["model"], model_status["answered"]) == ("small", 2)
+                assert model_status["cost_usd"] == pytest.approx(
+                    (model_status["prompt_tokens"] + 2 * model_status["completion_tokens"]) / 1e6
+                )
                 assert 'meshnode_lm_requests_total{model="small"' in (await client.get("/metrics")).text
 
 
@@ -71,21 +75,21 @@ async def test_joining_node_is_live_before_it_is_ready() -> None:
     starting = asyncio.ensure_future(joiner.start())
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{base + 5}", timeout=30, verify=False) as client:
         try:
-            await answers(client, "/healthz", 200)
-            waiting = await answers(client, "/readyz", 503)
+            await wait_for_status(client, "/healthz", 200)
+            waiting = await wait_for_status(client, "/readyz", 503)
             assert "joining" in waiting
             assert not starting.done()
             async with Node(Config(port=seed_base, **quick)):
-                await answers(client, "/readyz", 200)
+                await wait_for_status(client, "/readyz", 200)
                 await joiner.leave()
-                assert "leaving" in await answers(client, "/readyz", 503)
+                assert "leaving" in await wait_for_status(client, "/readyz", 503)
         finally:
             starting.cancel()
             await asyncio.wait([starting])
             await joiner.stop()
 
 
-async def answers(client: httpx.AsyncClient, path: str, status: int) -> str:
+async def wait_for_status(client: httpx.AsyncClient, path: str, status: int) -> str:
     """Poll until the path returns this status, and return the body."""
     async with asyncio.timeout(60):
         while True:

@@ -34,11 +34,9 @@ class Echo:
             except asyncio.CancelledError:
                 self.cancelled.set()
                 return
-        answer = b"%d" % size
-        await send(
-            {"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(answer))]}
-        )
-        await send({"type": "http.response.body", "body": answer})
+        body = b"%d" % size
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(body))]})
+        await send({"type": "http.response.body", "body": body})
 
 
 @pytest.fixture
@@ -56,7 +54,7 @@ async def client(echo: Echo) -> AsyncIterator[tuple[asyncio.StreamReader, asynci
     await server.close()
 
 
-async def answer(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
+async def read_response(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     """Status line and body."""
     async with asyncio.timeout(PATIENCE_S):
         head = await reader.readuntil(b"\r\n\r\n")
@@ -78,9 +76,9 @@ async def test_oversized_headers_are_rejected(client: Any) -> None:
     writer.write(b"GET / HTTP/1.1\r\nendless: ")
     for _ in range(MAX_HEAD // 1024 + 1):
         writer.write(bytes(b"x" * 1024))
-    status, told = await answer(reader)
+    status, body = await read_response(reader)
     assert status == b"HTTP/1.1 400 Bad Request"
-    assert str(MAX_HEAD).encode() in told
+    assert str(MAX_HEAD).encode() in body
 
 
 async def test_body_does_not_count_towards_the_header_limit(client: Any) -> None:
@@ -90,7 +88,7 @@ async def test_body_does_not_count_towards_the_header_limit(client: Any) -> None
         for _ in range(64):
             writer.write(bytes(MAX_HEAD // 32))
             await writer.drain()
-        assert await answer(reader) == (b"HTTP/1.1 200 OK", b"%d" % (2 * MAX_HEAD))
+        assert await read_response(reader) == (b"HTTP/1.1 200 OK", b"%d" % (2 * MAX_HEAD))
 
 
 async def test_http2_upgrade_offer_is_ignored(client: Any) -> None:
@@ -100,4 +98,4 @@ async def test_http2_upgrade_offer_is_ignored(client: Any) -> None:
             b"POST / HTTP/1.1\r\nhost: x\r\nconnection: upgrade, http2-settings\r\nupgrade: h2c\r\n"
             b"http2-settings: AAMAAABk\r\ncontent-length: 5\r\n\r\nhello"
         )
-        assert await answer(reader) == (b"HTTP/1.1 200 OK", b"5")
+        assert await read_response(reader) == (b"HTTP/1.1 200 OK", b"5")

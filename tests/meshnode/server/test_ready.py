@@ -39,16 +39,16 @@ async def test_a_node_without_a_worker_is_not_ready_and_says_why(node: StandIn, 
 
 
 async def test_metrics_match_readiness(node: StandIn, client: httpx.AsyncClient) -> None:
-    async def told() -> tuple[int, bool]:
+    async def readiness() -> tuple[int, bool]:
         lines = (await client.get("/metrics")).text.splitlines()
         return (await client.get("/readyz")).status_code, "meshnode_serving 1.0" in lines
 
-    assert await told() == (200, True)
+    assert await readiness() == (200, True)
     node.components["workers"] = {"status": "degraded", "trouble": "could not be started"}
-    assert await told() == (503, False)
+    assert await readiness() == (503, False)
     del node.components["workers"]
     node.serving = False
-    assert await told() == (503, False)
+    assert await readiness() == (503, False)
 
 
 async def test_joining_node_is_live_but_not_ready(node: StandIn, client: httpx.AsyncClient) -> None:
@@ -57,8 +57,8 @@ async def test_joining_node_is_live_but_not_ready(node: StandIn, client: httpx.A
     ready = await client.get("/readyz")
     assert (ready.status_code, "joining its mesh" in ready.text) == (503, True)
     for path in ("/", "/status", "/members", "/metrics"):
-        refused = await client.get(path)
-        assert (refused.status_code, refused.json()["error"]["code"]) == (503, "starting")
+        rejected = await client.get(path)
+        assert (rejected.status_code, rejected.json()["error"]["code"]) == (503, "starting")
     assert (
         await client.post("/call", json={"method": "echo"}, headers={"Authorization": f"Bearer {TOKEN}"})
     ).status_code == 503

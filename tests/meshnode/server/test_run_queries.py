@@ -18,6 +18,6 @@ def test_bidi_marks_are_isolated_per_field(tmp_path, monkeypatch: pytest.MonkeyP
     row = Row(0, 1.0, {"answer": "so"}, None, "node-1")
     store.add_finished("one", [to_finished(row, b"d", 0, RowMetadata(example=example))])
     store.close()
-    (told,) = run_queries.rows({"run": "one", "at": "0"})
-    assert told["input"] == "title: \u2068abc \u202e def\u2069 · question: why?"
-    assert (told["wanted"], told["output"]) == ("so", "so")
+    (described,) = run_queries.rows({"run": "one", "at": "0"})
+    assert described["input"] == "title: \u2068abc \u202e def\u2069 · question: why?"
+    assert (described["wanted"], described["output"]) == ("so", "so")

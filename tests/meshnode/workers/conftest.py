@@ -29,10 +29,10 @@ def answer(result: TaskReply) -> Any:
     return unpack(result.prediction)["answer"]
 
 
-async def out_of_time(pool: WorkerPool, late: Task, began: Callable[[], Any], match: str | None = None) -> None:
+async def out_of_time(pool: WorkerPool, late: Task, has_started: Callable[[], Any], match: str | None = None) -> None:
     """Make a started run time out. On a busy machine it may time out before starting."""
     async with asyncio.timeout(60):
-        while not began():
+        while not has_started():
             with pytest.raises(MeshTimeout, match=match):
                 await pool.run(late)
 

@@ -150,8 +150,8 @@ def wait() -> Any:
     """Create a file on start, and finish when another file appears."""
 
     def run(inputs: dict[str, Any]) -> dict[str, Any]:
-        began = Path(inputs["began"])
-        began.write_text(str(os.getpid()))
+        start_marker = Path(inputs["began"])
+        start_marker.write_text(str(os.getpid()))
         while not Path(inputs["end"]).exists():
             time.sleep(0.005)
         return {"answer": os.getpid()}
@@ -159,24 +159,24 @@ def wait() -> Any:
     return run
 
 
-def say(path: Path, text: str) -> None:
+def write_text(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-def is_there(path: Path) -> bool:
+def exists(path: Path) -> bool:
     return path.exists()
 
 
 @app.program("wait_async")
 def wait_async() -> Any:
     async def run(inputs: dict[str, Any]) -> dict[str, Any]:
-        began, end = Path(inputs["began"]), Path(inputs["end"])
-        say(began, str(os.getpid()))
+        start_marker, end = Path(inputs["began"]), Path(inputs["end"])
+        write_text(start_marker, str(os.getpid()))
         try:
-            while not is_there(end):  # noqa: ASYNC110 - what is waited for is in another process
+            while not exists(end):  # noqa: ASYNC110 - another process creates the file
                 await asyncio.sleep(0.005)
         except asyncio.CancelledError:
-            say(began, "cancelled")
+            write_text(start_marker, "cancelled")
             raise
         return {"answer": os.getpid()}
 
@@ -255,7 +255,7 @@ def block_loop() -> Any:
 @app.program("deaf")
 def deaf() -> Any:
     async def run(inputs: dict[str, Any]) -> dict[str, Any]:
-        say(Path(inputs["began"]), "")
+        write_text(Path(inputs["began"]), "")
         while True:
             try:
                 await asyncio.sleep(600)

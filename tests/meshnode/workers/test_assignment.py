@@ -120,8 +120,8 @@ def test_large_worker_prefetches_jobs_in_order() -> None:
 
 def test_free_slots_are_filled_before_prefetching() -> None:
     assignment = with_seats(4, 4)
-    given = add(assignment, *range(1, 9))
-    assert sorted(name for name, _ in given) == ["w0"] * 4 + ["w1"] * 4
+    assigned = add(assignment, *range(1, 9))
+    assert sorted(name for name, _ in assigned) == ["w0"] * 4 + ["w1"] * 4
     assert not assignment.workers["w0"].ahead
 
 

@@ -57,13 +57,13 @@ async def test_blocking_coroutine_is_interrupted_and_others_continue(one_worker:
         return asyncio.ensure_future(one_worker.run(task("mixed", block=number == 3, timeout_s=timeout_s, **files)))
 
     await run(0, 30)
-    began = time.monotonic()
+    started_at = time.monotonic()
     running = [run(number, 1.2) for number in range(1, 7)]
     outcomes = await asyncio.gather(*running, return_exceptions=True)
     assert [isinstance(outcome, MeshTimeout) for outcome in outcomes] == [number == 3 for number in range(1, 7)]
-    assert (tmp_path / "ran").read_text() == "x" * 6, "nobody ran twice"
+    assert (tmp_path / "ran").read_text() == "x" * 6, "no task ran twice"
     assert one_worker.statistics()["restarts"] == 0
-    assert time.monotonic() - began < 30
+    assert time.monotonic() - started_at < 30
 
 
 async def test_only_the_run_holding_the_gil_fails(one_worker: WorkerPool, tmp_path: Path) -> None:

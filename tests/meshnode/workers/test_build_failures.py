@@ -1,4 +1,4 @@
-"""A host on which a program can't be built says so, until it can."""
+"""A host on which a program can't be built reports the failure until a build succeeds."""
 
 from __future__ import annotations
 

@@ -82,8 +82,8 @@ app.program("stated")(Stated)
 def test_mutations_do_not_leak_between_calls(name: str, state: bytes | None) -> None:
     program = Programs(app).build(name, state)
     for text in ("my secret", "hello"):
-        answer = program.call({"text": text}, SESSION)
-        assert (asyncio.run(answer) if inspect.isawaitable(answer) else answer) == {"turns": [text]}
+        output = program.call({"text": text}, SESSION)
+        assert (asyncio.run(output) if inspect.isawaitable(output) else output) == {"turns": [text]}
 
 
 def test_keeps_setting_preserves_mutations() -> None:

@@ -22,13 +22,13 @@ def version_of(directory: Path, monkeypatch: pytest.MonkeyPatch, *, helping: str
         (directory / name).write_text(text)
         os.utime(directory / name, (1e9, 1e9))
     with monkeypatch.context() as patched:
-        patched.setattr(sys, "modules", {name: one for name, one in sys.modules.items() if not is_a_tests(one)})
+        patched.setattr(sys, "modules", {name: one for name, one in sys.modules.items() if not is_test_module(one)})
         patched.setattr(sys, "path", [str(directory), *sys.path])
         load_app(f"{directory}/own.py:app")
         return loaded_version(time.time() if since is None else since)
 
 
-def is_a_tests(module: object) -> bool:
+def is_test_module(module: object) -> bool:
     return (getattr(module, "__file__", None) or "").startswith(str(Path(__file__).parents[2]))
 
 

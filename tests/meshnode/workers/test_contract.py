@@ -34,9 +34,9 @@ async def test_full_queue_rejects_with_retry_after(pool: WorkerPool, tmp_path: P
         for n in range(104)
     ]
     await until(lambda: pool.busy == 104 and (tmp_path / "3").exists())
-    with pytest.raises(Overloaded, match="100 tasks are already waiting for a worker; retry in") as refused:
+    with pytest.raises(Overloaded, match="100 tasks are already waiting for a worker; retry in") as raised:
         await pool.run(task("echo", text="x"))
-    assert refused.value.retry_after_s > 0
+    assert raised.value.retry_after_s > 0
     (tmp_path / "end").touch()
     assert len(await asyncio.gather(*waiting)) == 104
     assert pool.statistics()["refused"] == 1
@@ -88,15 +88,15 @@ async def test_cancelling_cancels_a_coroutine(pool: WorkerPool, tmp_path: Path) 
 async def test_cancelling_interrupts_a_thread_and_frees_its_slot(
     pool: WorkerPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[int] = []
+    reported: list[int] = []
     running = asyncio.create_task(pool.run(task("wait", began=str(tmp_path / "began"), end=str(tmp_path / "never"))))
     await until((tmp_path / "began").exists)
-    monkeypatch.setattr(pool, "_on_change", lambda: told.append(pool.taken))
+    monkeypatch.setattr(pool, "_on_change", lambda: reported.append(pool.taken))
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
-    await until(lambda: told)  # the mesh hears of it, though nobody waits for this run
-    assert (pool.busy, told[-1]) == (0, 0)
+    await until(lambda: reported)  # the mesh is notified although the run was abandoned
+    assert (pool.busy, reported[-1]) == (0, 0)
     assert pool.statistics()["cancelled"] == 1
     assert pool.statistics()["restarts"] == 0
 
@@ -143,11 +143,11 @@ async def test_close_fails_running_and_queued_tasks(pool: WorkerPool, tmp_path: 
 
 
 async def test_tool_calls_are_routed_and_end_with_their_run(pool: WorkerPool) -> None:
-    asked: list[Any] = []
+    requests: list[Any] = []
     cancelled = asyncio.Event()
 
     async def route(name: str, args: dict[str, Any], task: Task) -> Any:
-        asked.append((name, args, task.caller))
+        requests.append((name, args, task.caller))
         try:
             await asyncio.Event().wait()
         finally:
@@ -156,8 +156,8 @@ async def test_tool_calls_are_routed_and_end_with_their_run(pool: WorkerPool) ->
     pool._calls._on_tool_call = route  # the seam is given at construction; here the fixture has made the pool
     await pool.run(task("echo", text="x"))
     slow = msgspec.structs.replace(task("uses_tools", timeout_s=0.2, tool="far", args={"n": 1}), caller="node-b")
-    await out_of_time(pool, slow, lambda: asked)
-    assert asked == [("far", {"n": 1}, "node-b")]
+    await out_of_time(pool, slow, lambda: requests)
+    assert requests == [("far", {"n": 1}, "node-b")]
     await asyncio.wait_for(cancelled.wait(), 60)
     await until(lambda: pool.busy == 0)
     assert pool.statistics()["restarts"] == 0, "the thread that waited was let go"

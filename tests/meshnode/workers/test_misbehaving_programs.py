@@ -31,8 +31,8 @@ async def outcomes(pool: WorkerPool, program: str, ways: Any, **inputs: Any) -> 
 
 @pytest.mark.parametrize("program", ["wild", "wild_async"])
 async def test_any_exception_fails_only_its_run(pool: WorkerPool, program: str) -> None:
-    told = await outcomes(pool, program, RAISE)
-    errors = {way: result.error for way, result in told.items()}
+    replies = await outcomes(pool, program, RAISE)
+    errors = {way: result.error for way, result in replies.items()}
     assert all(errors.values()), errors
     assert errors["half an emoji"].message == r"half an emoji: \ud83d"
     assert {errors[way].type for way in ("odd", "exit", "interrupt")} == {"Odd", "SystemExit", "KeyboardInterrupt"}
@@ -42,8 +42,8 @@ async def test_any_exception_fails_only_its_run(pool: WorkerPool, program: str) 
 
 
 async def test_loop_exit_from_a_subtask_fails_only_its_run(pool: WorkerPool) -> None:
-    told = await outcomes(pool, "wild_async", ["exit", "interrupt", "half an emoji"], task=True)
-    assert {way: result.error and result.error.type for way, result in told.items()} == {
+    replies = await outcomes(pool, "wild_async", ["exit", "interrupt", "half an emoji"], task=True)
+    assert {way: result.error and result.error.type for way, result in replies.items()} == {
         "exit": "SystemExit",
         "interrupt": "KeyboardInterrupt",
         "half an emoji": "ValueError",
@@ -65,9 +65,9 @@ async def test_a_metric_may_raise_whatever_a_program_may(pool: WorkerPool) -> No
 
 async def test_programs_print_fork_and_answer_with_any_text(capfd: pytest.CaptureFixture[str]) -> None:
     async with WorkerPool(app, threads=4, limits=LIMITS) as pool:
-        told = await outcomes(pool, "wild", [*ANSWER, *ANSWER])
-        assert unpack(told["text"].prediction) == {"answer": HALF, HALF: [HALF]}
-        assert {answer(told[way]) for way in ("print", "fork", "shell", "settings")} == {"fine"}
+        replies = await outcomes(pool, "wild", [*ANSWER, *ANSWER])
+        assert unpack(replies["text"].prediction) == {"answer": HALF, HALF: [HALF]}
+        assert {answer(replies[way]) for way in ("print", "fork", "shell", "settings")} == {"fine"}
         assert pool.statistics()["crashes"] == 0
     printed = capfd.readouterr().err
     assert r"half an emoji: \ud83d" in printed

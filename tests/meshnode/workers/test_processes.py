@@ -73,8 +73,13 @@ async def test_a_killed_worker_loses_nothing(processes: WorkerPool, tmp_path: Pa
     (tmp_path / "end").touch()
     ran_by = [answer(result) for result in await asyncio.gather(*waiting)]
     assert victim not in ran_by
-    figures = processes.statistics()
-    assert (figures["done"], figures["crashes"], figures["restarts"], figures["tasks_given_up"]) == (6, 1, 1, 0)
+    statistics = processes.statistics()
+    assert (statistics["done"], statistics["crashes"], statistics["restarts"], statistics["tasks_given_up"]) == (
+        6,
+        1,
+        1,
+        0,
+    )
 
 
 @pytest.mark.parametrize(
@@ -100,7 +105,7 @@ async def test_a_task_whose_worker_died_once_is_tried_again(processes: WorkerPoo
 def asked_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ping workers ten times as often, so that a short silence counts as a hang.
 
-    One that is not given the processor is not silent to the pool, which looks at what the kernel says of it.
+    A worker starved of CPU does not count as hung, because the pool checks its state in the kernel.
     """
     monkeypatch.setattr("meshnode.workers.supervisor.PING_S", 0.1)
     monkeypatch.setattr("meshnode.workers.health_timer.BUSY_INTERVAL_S", 0.02)
@@ -197,8 +202,8 @@ async def test_new_workers_come_up_after_the_temporary_folder_was_cleaned(
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_path))
     async with WorkerPool(app, threads=2, limits=LIMITS) as pool:
-        for made in os.listdir(short_path):
-            shutil.rmtree(short_path / made)
+        for entry in os.listdir(short_path):
+            shutil.rmtree(short_path / entry)
         assert answer(await pool.run(task("echo", text="still connected"))) == "still connected"
         os.kill(pids(pool)[0], signal.SIGKILL)
         assert answer(await pool.run(task("echo", text="anew"))) == "anew"
@@ -216,11 +221,11 @@ async def test_forked_copy_exits_without_replying(processes: WorkerPool, tmp_pat
 async def test_garbage_on_the_workers_socket_is_dropped(processes: WorkerPool) -> None:
     host = processes._host
     assert isinstance(host, ProcessHost)
-    with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
-        stranger.setsockopt(zmq.LINGER, 1000)
-        stranger.connect(host._endpoint)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as unknown_peer:
+        unknown_peer.setsockopt(zmq.LINGER, 1000)
+        unknown_peer.connect(host._endpoint)
         for frames in ([b""], [b"\xc1"], [b"\x91\x01"], [b"a", b"b"], [encode([Hello(1)])], [encode([Stuck(1)])]):
-            stranger.send_multipart(frames)
+            unknown_peer.send_multipart(frames)
     assert answer(await processes.run(task("echo", text="x"))) == "x"
     assert len(processes.statistics()["workers"]) == 2
 
@@ -315,16 +320,16 @@ async def test_reload_takes_the_new_code_and_drops_no_task(tmp_path: Path, monke
     async with own_pool(APP % "old" + wait, tmp_path, monkeypatch, workers=2, threads=2) as pool:
         await pool.start()
         old = pids(pool)
-        began, end = tmp_path / "began", tmp_path / "end"
-        running = asyncio.create_task(pool.run(task("wait", began=str(began), end=str(end))))
-        await until(began.exists)
+        start_marker, end = tmp_path / "began", tmp_path / "end"
+        running = asyncio.create_task(pool.run(task("wait", began=str(start_marker), end=str(end))))
+        await until(start_marker.exists)
         assert answer(await pool.run(task("version"))) == "old"
         own = (tmp_path / "own.py").read_text()
         (tmp_path / "own.py").write_text(own.replace("'old'", "'new'").replace("'version'", "'renamed'"))
         await pool.reload()
         assert pool.programs() == {"renamed", "wait"}
-        answers = await asyncio.gather(*[pool.run(task("renamed")) for _ in range(10)])
-        assert {answer(result) for result in answers} == {"new"}
+        replies = await asyncio.gather(*[pool.run(task("renamed")) for _ in range(10)])
+        assert {answer(result) for result in replies} == {"new"}
         await until(lambda: len(set(pids(pool)) & set(old)) == 1)  # the one that still runs a task
         end.touch()
         assert answer(await running) in old
@@ -362,7 +367,7 @@ def short_path() -> Iterator[Path]:
 async def test_closing_leaves_no_process_socket_or_file(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_path))
     own = psutil.Process()
-    gc.collect()  # what earlier tests left is not to be closed meanwhile
+    gc.collect()  # so that leftovers of earlier tests are not closed during this one
     children, files = set(own.children()), own.num_fds()
     async with WorkerPool(app, workers=2):
         assert names_in(short_path)

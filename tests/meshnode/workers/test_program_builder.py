@@ -144,8 +144,8 @@ async def test_metric_failure_is_a_row_error(pool: WorkerPool, text: str, kind: 
 async def test_session_exposes_the_caller_and_variables(pool: WorkerPool) -> None:
     assert answer(await pool.run(task("session"))) == "plain"
     pool.set_variables({"style": "rich", "other": 1})
-    asked = msgspec.structs.replace(task("session"), caller="node-a", session="s1", variables=pack({"other": 2}))
-    seen = unpack((await pool.run(asked)).prediction)
+    request = msgspec.structs.replace(task("session"), caller="node-a", session="s1", variables=pack({"other": 2}))
+    seen = unpack((await pool.run(request)).prediction)
     assert seen == {"answer": "rich", "caller": "node-a", "id": "s1", "variables": {"style": "rich", "other": 2}}
 
 
@@ -156,7 +156,7 @@ async def test_a_program_is_prepared_once_for_the_values_it_reads(pool: WorkerPo
         assert result.error is None, result.error
         return unpack(result.prediction)
 
-    # Many at once: those that come together wait for one preparation.
+    # Concurrent calls share one preparation.
     first, *others = await asyncio.gather(*(run() for _ in range(8)))
     assert first["answer"] == "plain of nobody"
     assert others == [first] * 7
@@ -165,7 +165,7 @@ async def test_a_program_is_prepared_once_for_the_values_it_reads(pool: WorkerPo
     assert rich["answer"] == "rich of nobody"
     assert rich["number"] != first["number"]
     assert (await run(house="ours"))["answer"] == "plain of ours", "also what was not there when it looked is seen"
-    assert await run() == first, "what was prepared is kept"
+    assert await run() == first, "the prepared program is cached"
 
 
 async def test_init_failure_is_a_row_error_and_is_retried(pool: WorkerPool) -> None:
@@ -219,8 +219,8 @@ async def test_a_program_sees_what_went_wrong_in_a_tool(pool: WorkerPool) -> Non
 
 
 async def test_tool_call_depth_is_bounded(pool: WorkerPool) -> None:
-    asked = msgspec.structs.replace(task("uses_tools", tool="shout", args={"text": "x"}), depth=MAX_TOOL_DEPTH)
-    error = (await pool.run(asked)).error
+    request = msgspec.structs.replace(task("uses_tools", tool="shout", args={"text": "x"}), depth=MAX_TOOL_DEPTH)
+    error = (await pool.run(request)).error
     assert error is not None
     assert "tool calls may nest at most 8 deep" in error.message
 

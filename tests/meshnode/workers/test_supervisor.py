@@ -41,9 +41,9 @@ class Puppet:
     def kill(self) -> None:
         asyncio.get_running_loop().call_soon(self.end, "killed by SIGKILL")
 
-    def end(self, how: str) -> None:
+    def end(self, reason: str) -> None:
         if self._stage.living.pop(self.name, None) is not None:
-            self._stage.exited(self.name, how)
+            self._stage.exited(self.name, reason)
 
     def read_stats(self) -> None:
         return None
@@ -167,7 +167,7 @@ async def test_restart_with_a_changed_app_reloads_all_workers(stage: Stage) -> N
         stage.living["worker-2"].end("killed by SIGKILL")
         await until(lambda: pool.version == "two")
         assert not running.done()
-        assert stage.living["worker-1"].jobs, "what runs in the old version comes to its end there"
+        assert stage.living["worker-1"].jobs, "running jobs finish on the old version"
         stage.living["worker-1"].say(Done(1, TaskReply(worker="worker-1")))
         assert (await running).worker == "worker-1"
         await until(lambda: len(stage.living) == 2)
@@ -226,7 +226,7 @@ async def test_failed_scale_up_leaves_other_workers_running(pool: WorkerPool, st
     assert pool.slots == 4
     await pool.resize(1)
     assert pool.statistics()["given_up"] == []
-    assert list(stage.living) == ["worker-1"], "the place without a worker went"
+    assert list(stage.living) == ["worker-1"], "the slot without a worker was removed"
     stage.living["worker-1"].say(Done(1, TaskReply()))
     await working
 

@@ -37,7 +37,7 @@ EXAMPLE = {
 def test_columns_are_found_under_their_new_names(columns: Any, wanted: dict[str, Any]) -> None:
     found = renamed(EXAMPLE, parse_columns(columns))
     assert {name: found[name] for name in wanted} == wanted
-    assert "gold" in found or "gold" in str(columns), "what is not mapped stays"
+    assert "gold" in found or "gold" in str(columns), "unmapped columns are unchanged"
 
 
 @pytest.mark.parametrize(

@@ -157,16 +157,19 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
 def test_unreadable_files_are_rejected_with_the_cause(
     tmp_path: Path, name: str, content: str | bytes, told: str
 ) -> None:
-    with pytest.raises(InvalidInput, match=f"(?s){name}.*{told}") as refused:
+    with pytest.raises(InvalidInput, match=f"(?s){name}.*{told}") as raised:
         list(read_examples(put(tmp_path, name, content)))
-    assert "\n" not in str(refused.value)
+    assert "\n" not in str(raised.value)
 
 
 def test_archives_are_identified_by_content(tmp_path: Path) -> None:
-    for inside, told in (("xl/workbook.xml", "damaged Excel workbook"), ("data.jsonl", "a zip archive; .* unzip -p")):
+    for inside, message in (
+        ("xl/workbook.xml", "damaged Excel workbook"),
+        ("data.jsonl", "a zip archive; .* unzip -p"),
+    ):
         with zipfile.ZipFile(tmp_path / "packed", "w") as archive:
             archive.writestr(inside, LINES)
-        with pytest.raises(InvalidInput, match=told):
+        with pytest.raises(InvalidInput, match=message):
             list(read_examples(tmp_path / "packed"))
 
 

@@ -14,13 +14,13 @@ def workbook(path, *sheets):
     """Write sheets with XlsxWriter, which shares no code with the reader. A tuple is a value and its format."""
     import xlsxwriter
 
-    with xlsxwriter.Workbook(path) as book:
+    with xlsxwriter.Workbook(path) as excel_file:
         for rows in sheets:
-            sheet = book.add_worksheet()
+            sheet = excel_file.add_worksheet()
             for row, cells in enumerate(rows):
                 for column, cell in enumerate(cells):
                     value, *style = cell if isinstance(cell, tuple) else (cell,)
-                    sheet.write(row, column, value, *(book.add_format({"num_format": one}) for one in style))
+                    sheet.write(row, column, value, *(excel_file.add_format({"num_format": one}) for one in style))
     return path
 
 
@@ -66,10 +66,10 @@ def test_other_sheets_are_named(tmp_path):
 def test_unusable_sheets_are_rejected(tmp_path, rows, problem):
     import openpyxl
 
-    book = openpyxl.Workbook()  # it stores formulas without computing them
+    excel_file = openpyxl.Workbook()  # it stores formulas without computing them
     for row in rows:
-        book.active.append(row)
-    book.save(tmp_path / "data.xlsx")
+        excel_file.active.append(row)
+    excel_file.save(tmp_path / "data.xlsx")
     with pytest.raises(InvalidInput, match=problem):
         list(read_examples(tmp_path / "data.xlsx"))
 

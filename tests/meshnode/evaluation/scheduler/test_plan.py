@@ -67,7 +67,7 @@ def test_quiet_mesh_runs_each_example_once_and_keeps_all_slots_busy() -> None:
     assert set(simulation.ran.values()) == {1}
     assert simulation.plan.retries == 0
     ideal_s = 400 * 0.1 / 16
-    # Prefetched tasks run at once in this simulation (takes 6, slots 4), so it may even be ahead of 16 slots.
+    # Prefetched tasks run immediately in this simulation (takes 6, slots 4), so it may even be ahead of 16 slots.
     assert simulation.finished_at < 1.1 * ideal_s
 
 
@@ -144,18 +144,18 @@ def test_node_is_probed_after_backoff_and_a_failed_probe_doubles_it() -> None:
 
     for index in range(8):
         plan.add(index)
-    for call in range(8):  # all at once, as when a link breaks: one failure
+    for call in range(8):  # simultaneously, as when a link breaks: one failure
         plan.failed(call, Failure.UNREACHED, DOWN)
-    rests = []
+    cooldowns = []
     for _ in range(4):
         ticks, sent = ticks_until_sent()
         assert len(sent) == 1, "the probe"
-        rests.append(ticks)
+        cooldowns.append(ticks)
         plan.failed(sent[0].call, Failure.UNREACHED, DOWN)
-    assert rests == [5, 10, 20, 40]
+    assert cooldowns == [5, 10, 20, 40]
     _, sent = ticks_until_sent()
     sent = sends(plan.answered(sent[0].call, 0.1))
-    assert len(sent) == 2, "an answer opens the window by one"
+    assert len(sent) == 2, "a response grows the window by one"
     plan.failed(sent[0].call, Failure.UNREACHED, DOWN)
     plan.failed(sent[1].call, Failure.UNREACHED, DOWN)
     assert ticks_until_sent()[0] == 5, "and forgives the failures before it"
@@ -192,7 +192,7 @@ def test_failure_on_a_proven_node_is_attributed_to_the_example() -> None:
     first = sends(plan.add(2))[0]
     (second,) = sends(plan.failed_on_host(first.call))
     assert plan.failed_on_host(second.call) == [Count(second.call, 2, second.node)]
-    assert len(sends(plan.add(3) + plan.add(4))) == 2, "neither node rests for it"
+    assert len(sends(plan.add(3) + plan.add(4))) == 2, "neither node enters a cooldown"
 
 
 def test_nodes_sharing_an_endpoint_are_not_tried_in_turn() -> None:
@@ -200,7 +200,7 @@ def test_nodes_sharing_an_endpoint_are_not_tried_in_turn() -> None:
     first, second = sends(plan.add(0) + plan.add(1))
     (third,) = sends(plan.failed_on_host(first.call, place="one key"))
     assert {first.node, second.node, third.node} == {"a", "b", "c"}
-    assert sends(plan.failed_on_host(second.call, place="one key")) == [], "only the third may ask elsewhere"
+    assert sends(plan.failed_on_host(second.call, place="one key")) == [], "only the third may use another endpoint"
     assert len(plan.failed_on_host(third.call, place="one key")) == 2
     (send,) = sends(plan.add(2))
     assert plan.failed_on_host(send.call, place="one key") == [Count(send.call, 2, send.node)]
@@ -210,7 +210,7 @@ def test_example_of_a_busy_model_is_run_again_after_a_pause_only_while_others_su
     plan = plan_of(("a", 2), max_attempts=3, hedge_factor=0.0)
     (send,) = sends(plan.add(0))
     assert plan.failed_on_host(send.call, pause_ticks=5) == [Count(send.call, 0, "a")], (
-        "nothing says that a pause would help"
+        "no evidence that a backoff would help"
     )
     (send,) = sends(plan.add(1))
     plan.answered(send.call, 0.1)
@@ -285,7 +285,7 @@ def test_tasks_are_prefetched_only_while_the_queue_can_refill_all_slots() -> Non
     plan = plan_of(("a", 4), ("b", 4))
     for index in range(16):
         plan.add(index)
-    assert (plan.in_flight, plan.waiting) == (9, 7), "eight slots, and one more that hides the way there"
+    assert (plan.in_flight, plan.waiting) == (9, 7), "eight slots, and one prefetch that hides network latency"
     call = 0
     while plan.waiting:
         plan.answered(call, 0.1)
@@ -357,10 +357,10 @@ def test_nodes_without_the_program_are_excluded_until_none_remain() -> None:
 def test_starvation_is_reported_once_per_timeout() -> None:
     plan = plan_of(starvation_ticks=3)
     plan.add(0)
-    told = [bool(plan.tick()) for _ in range(6)]
-    assert told == [False, False, True, False, False, True]
+    has_effects = [bool(plan.tick()) for _ in range(6)]
+    assert has_effects == [False, False, True, False, False, True]
     assert sends(plan.see("a", 1))
-    assert not any(plan.tick() for _ in range(6)), "work under way is not starving"
+    assert not any(plan.tick() for _ in range(6)), "a run with tasks in flight is not starved"
 
 
 def test_example_lost_too_often_stops_the_evaluation_without_an_outcome() -> None:
@@ -383,11 +383,11 @@ def test_two_choices_prefer_the_faster_and_the_less_loaded() -> None:
     rng = random.Random(0)
 
     def node(name: str, held: int, latency_s: float, busy: int = 0) -> NodeCapacity:
-        made = NodeCapacity(name)
-        made.see(4, busy, ready=True)
-        made.held = held
-        made.observe(latency_s)
-        return made
+        capacity = NodeCapacity(name)
+        capacity.see(4, busy, ready=True)
+        capacity.held = held
+        capacity.observe(latency_s)
+        return capacity
 
     def favourite(*nodes: NodeCapacity) -> str:
         drawn = Counter(chosen.name for _ in range(300) if (chosen := choose(nodes, rng)))

@@ -24,10 +24,10 @@ def row(index: int, outcome: bytes = b"\x00packed\xff") -> Finished:
 
 
 def test_created_run_round_trips(runs: Runs, reopen: Open) -> None:
-    made = runs.create_run("qa", kind="optimisation", settings={"metric": "f1", "n": [1, None, {"é": 0.5}]})
-    assert made.state == "running"
+    created = runs.create_run("qa", kind="optimisation", settings={"metric": "f1", "n": [1, None, {"é": 0.5}]})
+    assert created.state == "running"
     runs.close()
-    assert reopen().load_run(made.run_id) == made
+    assert reopen().load_run(created.run_id) == created
 
 
 def test_names_with_lone_surrogates_are_escaped(runs: Runs, reopen: Open) -> None:
@@ -46,12 +46,12 @@ def test_ended_run_has_its_state_and_summary(runs: Runs, reopen: Open) -> None:
 
 
 def test_runs_are_listed_newest_first(runs: Runs) -> None:
-    made = [runs.create_run("qa").run_id for _ in range(5)]
-    assert [run.run_id for run in runs.list_runs(limit=3)] == made[:1:-1]
+    created = [runs.create_run("qa").run_id for _ in range(5)]
+    assert [run.run_id for run in runs.list_runs(limit=3)] == created[:1:-1]
     assert len(runs.list_runs()) == 5
-    third = runs.load_run(made[2]).created
-    assert [run.run_id for run in runs.list_runs(before=third)] == made[1::-1]
-    assert [run.run_id for run in runs.list_runs(limit=1, before=third)] == [made[1]]
+    third = runs.load_run(created[2]).created
+    assert [run.run_id for run in runs.list_runs(before=third)] == created[1::-1]
+    assert [run.run_id for run in runs.list_runs(limit=1, before=third)] == [created[1]]
 
 
 def test_id_may_be_chosen_once(runs: Runs) -> None:
@@ -122,7 +122,7 @@ def test_finished_rows_come_back_sorted_and_in_pages(runs: Runs, reopen: Open) -
     assert again.load_finished(run, after=2, limit=2) == [row(3), row(7)]
     assert again.load_finished(run, after=9) == []
     runs.add_finished(run, [row(1)])
-    assert again.load_finished(run, limit=2) == [row(0), row(1)], "what another process added is seen"
+    assert again.load_finished(run, limit=2) == [row(0), row(1)], "another process's writes are visible"
     runs.add_finished(run, [])
 
 
@@ -198,14 +198,14 @@ def test_acknowledged_writes_survive_sigkill(kind: str, tmp_path: Path) -> None:
     run = runs.create_run("qa").run_id
     writer = subprocess.Popen([sys.executable, "-c", WRITER, url, run], stdout=subprocess.PIPE, text=True)
     assert writer.stdout is not None
-    told = [int(writer.stdout.readline()) for _ in range(30)]
+    reported = [int(writer.stdout.readline()) for _ in range(30)]
     os.kill(writer.pid, signal.SIGKILL)
-    told += [int(line) for line in writer.stdout.read().split() if line]
+    reported += [int(line) for line in writer.stdout.read().split() if line]
     writer.wait()
     writer.stdout.close()
-    kept = [found.index for found in runs.load_finished(run, limit=100_000)]
-    assert kept[: len(told)] == told
-    assert len(kept) <= len(told) + 1
+    stored = [found.index for found in runs.load_finished(run, limit=100_000)]
+    assert stored[: len(reported)] == reported
+    assert len(stored) <= len(reported) + 1
     runs.add_finished(run, [row(100_001)])
     assert runs.load_finished(run, after=100_000) == [row(100_001)]
     runs.close()

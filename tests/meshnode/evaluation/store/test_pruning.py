@@ -16,7 +16,7 @@ def runs(tmp_path):
     store.close()
 
 
-def keep(runs, tmp_path, name, *, days=0.0, size=1000, unasked=False, state="done"):
+def store_run(runs, tmp_path, name, *, days=0.0, size=1000, unasked=False, state="done"):
     run = runs.create_run("qa", run_id=name, settings={pruning.AUTOSAVED: True} if unasked else {})
     runs.add_finished(name, [Finished(0, b"d", 1.0, False, b"x" * size)])
     runs.end_run(name, state)
@@ -30,28 +30,28 @@ def names(runs):
 
 def test_oldest_runs_are_deleted_until_the_rest_fit(runs, tmp_path):
     for number in range(5):
-        keep(runs, tmp_path, f"run-{number}", days=number)
+        store_run(runs, tmp_path, f"run-{number}", days=number)
     each = runs.size("run-0")
-    would = pruning.prune(runs, max_bytes=int(2.5 * each), dry=True)
-    assert [run.run_id for run, _ in would] == ["run-4", "run-3", "run-2"]
+    dry_run = pruning.prune(runs, max_bytes=int(2.5 * each), dry=True)
+    assert [run.run_id for run, _ in dry_run] == ["run-4", "run-3", "run-2"]
     assert len(names(runs)) == 5
-    assert pruning.prune(runs, max_bytes=int(2.5 * each)) == would
+    assert pruning.prune(runs, max_bytes=int(2.5 * each)) == dry_run
     assert names(runs) == ["run-0", "run-1"]
     assert [run.run_id for run, _ in pruning.prune(runs, older_than_s=0.5 * 86400)] == ["run-1"]
     assert names(runs) == ["run-0"]
 
 
 def test_active_runs_are_kept_unless_long_dead(runs, tmp_path):
-    keep(runs, tmp_path, "alive", days=0.5, state="running")
-    keep(runs, tmp_path, "killed", days=3, state="running")
+    store_run(runs, tmp_path, "alive", days=0.5, state="running")
+    store_run(runs, tmp_path, "killed", days=3, state="running")
     pruning.prune(runs, older_than_s=0)
     assert names(runs) == ["alive"]
 
 
 def test_only_autosaved_runs_are_pruned_automatically(runs, tmp_path, monkeypatch):
-    keep(runs, tmp_path, "asked", days=400)
-    keep(runs, tmp_path, "unasked", days=400, unasked=True)
-    keep(runs, tmp_path, "recent", days=1, unasked=True)
+    store_run(runs, tmp_path, "asked", days=400)
+    store_run(runs, tmp_path, "unasked", days=400, unasked=True)
+    store_run(runs, tmp_path, "recent", days=1, unasked=True)
     pruning.prune_autosaved(runs)
     assert names(runs) == ["asked", "recent"]
     monkeypatch.setattr(pruning, "MAX_BYTES", 10)

@@ -19,19 +19,19 @@ def elsewhere(silent_s):
 
 
 def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
-    begun = runs.create_run("qa")
-    assert run_status(runs.load_run(begun.run_id)) == "running"
-    assert resume_hint(begun) is None
+    run = runs.create_run("qa")
+    assert run_status(runs.load_run(run.run_id)) == "running"
+    assert resume_hint(run) is None
     code = "import json, time; from meshnode.evaluation.store.run_owner import run_by_us as us; "
     code += "print(json.dumps(us()), flush=True)"
     other = subprocess.Popen([sys.executable, "-c", f"{code}; time.sleep(600)"], stdout=subprocess.PIPE)
-    runs.end_run(begun.run_id, "running", msgspec.json.decode(other.stdout.readline()))
-    assert run_status(runs.load_run(begun.run_id)) == "running"
+    runs.end_run(run.run_id, "running", msgspec.json.decode(other.stdout.readline()))
+    assert run_status(runs.load_run(run.run_id)) == "running"
     other.kill()
     other.communicate()
-    found = runs.load_run(begun.run_id)
+    found = runs.load_run(run.run_id)
     assert run_status(found) == "interrupted"
-    assert resume_hint(found) == f"run the same command again, with --resume {begun.run_id}"
+    assert resume_hint(found) == f"run the same command again, with --resume {run.run_id}"
 
 
 @pytest.mark.parametrize(
@@ -45,41 +45,41 @@ def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
     ],
 )
 def test_remote_run_reports_only_its_heartbeat_age(runs, silent_s, told):
-    begun = runs.create_run("qa")
-    runs.end_run(begun.run_id, "running", elsewhere(silent_s))
-    assert run_status(runs.load_run(begun.run_id)) == told
+    run = runs.create_run("qa")
+    runs.end_run(run.run_id, "running", elsewhere(silent_s))
+    assert run_status(runs.load_run(run.run_id)) == told
 
 
 def test_run_from_an_earlier_release_is_not_reported_as_running(runs):
-    begun = runs.create_run("qa")
-    runs.end_run(begun.run_id, "running")
-    assert run_status(runs.load_run(begun.run_id)) == "not ended"
-    runs.end_run(begun.run_id, "stopped")
-    assert run_status(runs.load_run(begun.run_id)) == "stopped"
+    run = runs.create_run("qa")
+    runs.end_run(run.run_id, "running")
+    assert run_status(runs.load_run(run.run_id)) == "not ended"
+    runs.end_run(run.run_id, "stopped")
+    assert run_status(runs.load_run(run.run_id)) == "stopped"
 
 
 def test_heartbeat_continues_until_the_run_ends_or_is_taken_over(runs, monkeypatch):
     monkeypatch.setattr(module, "EVERY_S", 0.01)
-    begun = runs.create_run("qa")
+    run = runs.create_run("qa")
 
-    def heard():
-        return run_by(runs.load_run(begun.run_id).summary).at
+    def last_heartbeat():
+        return run_by(runs.load_run(run.run_id).summary).at
 
-    signs = RunHeartbeat(runs, begun.run_id)
-    first = heard()
-    wait_until(lambda: heard() > first, "a sign of life")
+    signs = RunHeartbeat(runs, run.run_id)
+    first = last_heartbeat()
+    wait_until(lambda: last_heartbeat() > first, "a heartbeat")
     signs.end()
-    runs.end_run(begun.run_id, "running", taken := elsewhere(0))
-    signs = RunHeartbeat(runs, begun.run_id)
+    runs.end_run(run.run_id, "running", taken := elsewhere(0))
+    signs = RunHeartbeat(runs, run.run_id)
     signs._thread.join()
-    assert runs.load_run(begun.run_id).summary == taken
+    assert runs.load_run(run.run_id).summary == taken
     signs.end()
 
 
 def test_long_running_run_is_not_presumed_dead():
-    begun = msgspec.structs.replace(_run(), created=time.time() - 3 * 86400)
-    assert may_be_active(begun)
-    assert not may_be_active(msgspec.structs.replace(begun, summary=elsewhere(7200)))
+    run = msgspec.structs.replace(_run(), created=time.time() - 3 * 86400)
+    assert may_be_active(run)
+    assert not may_be_active(msgspec.structs.replace(run, summary=elsewhere(7200)))
 
 
 def _run():

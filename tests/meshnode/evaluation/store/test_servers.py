@@ -27,13 +27,13 @@ MOUNTS = """\
 @pytest.fixture
 def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Path]:
     """Directories that appear to be on these filesystems."""
-    places = {"nfs": tmp_path / "nfs", "local": tmp_path / "nfs" / "local disk", "sshfs": tmp_path / "sshfs"}
-    for place in places.values():
-        place.mkdir(exist_ok=True)
+    mounts = {"nfs": tmp_path / "nfs", "local": tmp_path / "nfs" / "local disk", "sshfs": tmp_path / "sshfs"}
+    for folder in mounts.values():
+        folder.mkdir(exist_ok=True)
     table = tmp_path / "mountinfo"
-    table.write_text(MOUNTS.format(nfs=places["nfs"], sshfs=places["sshfs"]))
+    table.write_text(MOUNTS.format(nfs=mounts["nfs"], sshfs=mounts["sshfs"]))
     monkeypatch.setattr(filesystem_type, "MOUNTS", table)
-    return places | {"here": tmp_path}
+    return mounts | {"here": tmp_path}
 
 
 @pytest.mark.parametrize(("place", "mode"), [("nfs", "delete"), ("sshfs", "delete"), ("local", "wal"), ("here", "wal")])
@@ -129,7 +129,7 @@ def test_lost_commit_response_does_not_duplicate_the_write(
         if lost == 0:
             lost = 1
             close()
-            connection.execute("SELECT 1")  # fails as the commit's answer would
+            connection.execute("SELECT 1")  # fails as the commit's response would
 
     monkeypatch.setattr(dialect, "do_commit", committed_and_gone)
     run = runs.create_run("qa", run_id="mine").run_id

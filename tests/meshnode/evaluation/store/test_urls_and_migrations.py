@@ -21,8 +21,8 @@ from meshnode.evaluation.store.sql import MIGRATIONS, SqlRuns
 
 
 def ddl(statement: str) -> sa.DDL:
-    made: sa.DDL = sa.DDL(statement)  # type: ignore[no-untyped-call]  # SQLAlchemy left it untyped
-    return made
+    element: sa.DDL = sa.DDL(statement)  # type: ignore[no-untyped-call]  # SQLAlchemy left it untyped
+    return element
 
 
 def row(index: int) -> Finished:
@@ -51,7 +51,7 @@ def test_reopened_store_reuses_its_engine(tmp_path: Path, monkeypatch: pytest.Mo
     stores[0].close()
     run = stores[1].create_run("qa").run_id
     stores[1].close()
-    assert stores[2].load_run(run).program == "qa", "who closes his takes it from nobody"
+    assert stores[2].load_run(run).program == "qa", "closing one store does not affect the others"
     stores[2].close()
     stores.append(SqlRuns(url))
     assert len({id(store._engine) for store in stores}) == 1
@@ -167,14 +167,14 @@ def test_torn_last_line_is_ignored_and_cut_off_by_the_next_append(tmp_path: Path
     run = runs.create_run("qa").run_id
     runs.add_finished(run, [row(0), row(1)])
     file = tmp_path / run / "finished.jsonl"
-    whole = file.read_bytes()
-    for torn in (whole[-20:-1], b"{", b"x" * 200_000):
-        file.write_bytes(whole + torn)
+    content = file.read_bytes()
+    for torn in (content[-20:-1], b"{", b"x" * 200_000):
+        file.write_bytes(content + torn)
         after_crash = FileRuns(tmp_path)
         assert after_crash.load_finished(run) == [row(0), row(1)]
         after_crash.add_finished(run, [row(2)])
         assert after_crash.load_finished(run) == [row(0), row(1), row(2)]
-        assert file.read_bytes().startswith(whole + b'{"index":2')
+        assert file.read_bytes().startswith(content + b'{"index":2')
 
 
 def test_first_of_two_lines_for_one_example_stays(tmp_path: Path) -> None:

@@ -106,8 +106,8 @@ class SideBySide(dspy.Module):
         self.step = dspy.Predict("question -> answer")
 
     def forward(self, question: str) -> Any:
-        asked = [(self.step, {"question": f"{question} {number}"}) for number in range(3)]
-        return dspy.Parallel(num_threads=3, disable_progress_bar=True)(asked)[0]
+        calls = [(self.step, {"question": f"{question} {number}"}) for number in range(3)]
+        return dspy.Parallel(num_threads=3, disable_progress_bar=True)(calls)[0]
 
 
 class Awaited(dspy.Module):

@@ -79,8 +79,8 @@ def launch_node(cluster: Cluster, name: str, *seeds: str, port: str = "0", more:
 
 def told_by(node: RunningNode, component: str) -> dict[str, Any]:
     """Return a node's status for one component."""
-    with urllib.request.urlopen(f"http://{node.http}/health") as answer:
-        health = json.load(answer)
+    with urllib.request.urlopen(f"http://{node.http}/health") as response:
+        health = json.load(response)
     found: dict[str, Any] = health["components"][component]
     return found
 

@@ -97,17 +97,17 @@ class Drawn(dspy.Module):
 
     def forward(self, steps: list[tuple[str, str]], log: str, given: Any = None) -> Any:
         found: list[Any] = [given, repr(given)]
-        for number, (step, what) in enumerate(steps):
-            found.append(getattr(self, f"_{step}")(what, number, log))
+        for number, (step, argument) in enumerate(steps):
+            found.append(getattr(self, f"_{step}")(argument, number, log))
         return dspy.Prediction(found=found, words=list(self.words), tenant=dspy.settings.get("tenant"))
 
-    def _ask(self, what: str, number: int, _: str) -> Any:
-        asked = f"{what} {number} after {[turn['q'] for turn in self.turns]}"
-        return (self.best if what == "best" else self.ask)(question=asked).answer
+    def _ask(self, argument: str, number: int, _: str) -> Any:
+        question = f"{argument} {number} after {[turn['q'] for turn in self.turns]}"
+        return (self.best if argument == "best" else self.ask)(question=question).answer
 
-    def _remember(self, what: str, number: int, _: str) -> Any:
-        """Keep something in each way that programs keep things."""
-        match what:
+    def _remember(self, argument: str, number: int, _: str) -> Any:
+        """Mutate one of the kinds of state that programs hold."""
+        match argument:
             case "turns":
                 self.turns.append({"q": number})
             case "number":
@@ -135,19 +135,19 @@ class Drawn(dspy.Module):
             float(self.index.sum()),
         ]
 
-    def _act(self, what: str, number: int, log: str) -> Any:
+    def _act(self, argument: str, number: int, log: str) -> Any:
         """Perform a side effect that must happen only once."""
         with open(log, "a") as file:
-            file.write(f"{what} {number} {self.search(what)}\n")
+            file.write(f"{argument} {number} {self.search(argument)}\n")
 
-    def _give(self, what: str, _number: int, _log: str) -> Any:
-        return ODD[what]()
+    def _give(self, argument: str, _number: int, _log: str) -> Any:
+        return ODD[argument]()
 
-    def _fail(self, what: str, _number: int, _log: str) -> Any:
-        raise FAILURES[what]()
+    def _fail(self, argument: str, _number: int, _log: str) -> Any:
+        raise FAILURES[argument]()
 
-    def _wait(self, what: str, _number: int, _log: str) -> Any:
-        time.sleep(float(what))
+    def _wait(self, argument: str, _number: int, _log: str) -> Any:
+        time.sleep(float(argument))
 
 
 STEPS: dict[str, list[str]] = {

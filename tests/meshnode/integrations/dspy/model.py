@@ -25,7 +25,7 @@ class Model:
     def __init__(self) -> None:
         self.asked: Counter[str] = Counter()
         self.latency_s = 0.0
-        self.status = 200  # of all answers
+        self.status = 200  # of all responses
         self.in_flight = 0
         self._lock = threading.Lock()
         model = self
@@ -45,13 +45,13 @@ class Model:
 
             def _answer(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                if self.path.endswith("/responses"):  # as DSPy asks since 3.5
-                    said = responses_output.from_chat(
+                if self.path.endswith("/responses"):  # the API that DSPy calls since 3.5
+                    response = responses_output.from_chat(
                         model.answer(to_standard_chat(responses_to_chat.to_chat(body))), body
                     )
                 else:
-                    said = model.answer(body)
-                text = json.dumps(said).encode()
+                    response = model.answer(body)
+                text = json.dumps(response).encode()
                 self.send_response(model.status)
                 self.send_header("Content-Type", "application/json")
                 self.send_header("Content-Length", str(len(text)))
@@ -78,24 +78,24 @@ class Model:
 
     def answer(self, body: dict[str, Any]) -> dict[str, Any]:
         messages = [Message(m["role"], _text(m["content"])) for m in body["messages"]]
-        asked = messages[-1].text
+        prompt = messages[-1].text
         with self._lock:
-            self.asked[asked] += 1
+            self.asked[prompt] += 1
         if self.latency_s:
             time.sleep(self.latency_s)
-        said = {"role": "assistant", "content": _say(messages)}
+        reply = {"role": "assistant", "content": _generate(messages)}
         count = body.get("n") or 1
         return {
             "id": "x", "object": "chat.completion", "created": 0, "model": body["model"],
-            "choices": [{"index": i, "message": said, "finish_reason": "stop"} for i in range(count)],
-            "usage": {"prompt_tokens": len(asked), "completion_tokens": 1, "total_tokens": len(asked) + 1},
+            "choices": [{"index": i, "message": reply, "finish_reason": "stop"} for i in range(count)],
+            "usage": {"prompt_tokens": len(prompt), "completion_tokens": 1, "total_tokens": len(prompt) + 1},
         }  # fmt: skip
 
 
-def _say(messages: list[Message]) -> str:
+def _generate(messages: list[Message]) -> str:
     prompt = prompt_parsing.read(messages)
-    whole = "\n".join(message.text for message in messages)
-    digest = hashlib.sha256(whole.encode()).hexdigest()[:8]
+    full_text = "\n".join(message.text for message in messages)
+    digest = hashlib.sha256(full_text.encode()).hexdigest()[:8]
     if prompt.form == "plain":
         return f"```\nName the thing that is meant, variant {digest}\n```"
     known = {"answer", "reasoning", "plan", "query", "kind"}
@@ -103,7 +103,7 @@ def _say(messages: list[Message]) -> str:
         values = dict.fromkeys(prompt.defaults, f"Say what it is, variant {digest}")
         return prompt_parsing.write(prompt, values, f"because of {digest}")
     text = nearest_neighbour.answer(messages)
-    if "unknown" in text and "variant" in whole and int(digest, 16) % 3 == 0:
+    if "unknown" in text and "variant" in full_text and int(digest, 16) % 3 == 0:
         return text.replace("unknown", "json")
     return text
 

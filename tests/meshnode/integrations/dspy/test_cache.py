@@ -33,20 +33,20 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 @pytest.fixture
 def own_cache(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An empty local cache."""
-    made = Cache(enable_disk_cache=True, enable_memory_cache=True, disk_cache_dir=str(tmp_path))
-    monkeypatch.setattr(dspy, "cache", made)
+    dspy_cache = Cache(enable_disk_cache=True, enable_memory_cache=True, disk_cache_dir=str(tmp_path))
+    monkeypatch.setattr(dspy, "cache", dspy_cache)
     yield
-    made.disk_cache.close()
+    dspy_cache.disk_cache.close()
 
 
 @pytest.fixture
 def in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """As `own_cache`, without its disk."""
-    made = Cache(enable_disk_cache=False, enable_memory_cache=True, disk_cache_dir=None)
-    monkeypatch.setattr(dspy, "cache", made)
+    dspy_cache = Cache(enable_disk_cache=False, enable_memory_cache=True, disk_cache_dir=None)
+    monkeypatch.setattr(dspy, "cache", dspy_cache)
 
 
-def ask(mesh: meshnode.BlockingMesh, node: str, question: str) -> str:
+def predict_on(mesh: meshnode.BlockingMesh, node: str, question: str) -> str:
     """Run the program "cached" on this very node."""
 
     async def run() -> Any:
@@ -59,7 +59,7 @@ def ask(mesh: meshnode.BlockingMesh, node: str, question: str) -> str:
 
 
 def stored(nodes: Cluster, before: list[int]) -> Callable[[], bool]:
-    """Whether each node holds one answer more than before."""
+    """Whether each node holds one more response than before."""
     return lambda: all(
         told_by(node, "lm_cache")["entries"] > was for node, was in zip(nodes.nodes[:2], before, strict=True)
     )
@@ -69,10 +69,10 @@ def test_an_answer_paid_for_by_one_node_is_a_hit_on_all_and_at_the_caller(
     mesh: meshnode.BlockingMesh, nodes: Cluster, model: Model, own_cache: None
 ) -> None:
     before, entries = model.total, [told_by(node, "lm_cache")["entries"] for node in nodes.nodes[:2]]
-    assert ask(mesh, "node-1", "who pays") == "unknown"
-    wait_until(stored(nodes, entries), "the answer on both nodes")
-    assert ask(mesh, "node-2", "who pays") == "unknown"
-    assert ask(mesh, "node-2", "who pays") == "unknown"
+    assert predict_on(mesh, "node-1", "who pays") == "unknown"
+    wait_until(stored(nodes, entries), "the response on both nodes")
+    assert predict_on(mesh, "node-2", "who pays") == "unknown"
+    assert predict_on(mesh, "node-2", "who pays") == "unknown"
     assert model.total - before == 1
     program = dspy.Predict("question -> answer")
     with dspy.context(lm=a_model(model, cache=True)):
@@ -92,8 +92,8 @@ def test_an_answer_paid_for_by_the_caller_is_a_hit_on_a_node(
     before, entries = model.total, [told_by(node, "lm_cache")["entries"] for node in nodes.nodes[:2]]
     with dspy.context(lm=a_model(model, cache=True)), mesh.share_cache():
         dspy.Predict("question -> answer")(question="the caller pays")
-    wait_until(stored(nodes, entries), "the answer on both nodes")
-    assert ask(mesh, "node-2", "the caller pays") == "unknown"
+    wait_until(stored(nodes, entries), "the response on both nodes")
+    assert predict_on(mesh, "node-2", "the caller pays") == "unknown"
     assert model.total - before == 1
 
 
@@ -164,9 +164,9 @@ def a_loop() -> Iterator[None]:
 @pytest.mark.parametrize(("engine", "number"), [("auto", 2), ("litellm", 1)])
 def test_responses_of_both_dspy_engines_round_trip(model: Model, in_memory: None, engine: str, number: int) -> None:
     program = dspy.Predict("question -> answer", n=number)
-    asked = Dictionary()
+    backend = Dictionary()
     own = dspy.cache
-    shared = cache.share(asked)
+    shared = cache.share(backend)
     try:
         with dspy.context(lm=a_model(model, cache=True, engine=engine), track_usage=True):
             paid = program(question=f"engine {engine}")
@@ -179,9 +179,13 @@ def test_responses_of_both_dspy_engines_round_trip(model: Model, in_memory: None
         cache.unshare(shared)
     assert found.toDict() == held.toDict() == paid.toDict()
     assert found.get_lm_usage() == held.get_lm_usage() == {} != paid.get_lm_usage()
-    kept = len(asked.values)  # DSPy keeps the answers of one call together, or each by itself
-    assert 1 <= kept <= number
-    assert (shared.counts["hits_mesh"], shared.counts["hits_local"], asked.hits) == (kept, kept, kept)
+    entry_count = len(backend.values)  # DSPy caches the completions of one call together or separately
+    assert 1 <= entry_count <= number
+    assert (shared.counts["hits_mesh"], shared.counts["hits_local"], backend.hits) == (
+        entry_count,
+        entry_count,
+        entry_count,
+    )
 
 
 def good() -> dict[str, Any]:
@@ -213,38 +217,38 @@ HOSTILE = {
 def test_a_hostile_value_is_a_miss_and_leaves_nothing(in_memory: None, what: str) -> None:
     with pytest.raises(Refused):
         decode(HOSTILE[what], "lm")
-    asked, own = Dictionary(), dspy.cache
-    shared = MeshCache(own, asked)
+    backend, own = Dictionary(), dspy.cache
+    shared = MeshCache(own, backend)
     shared.put(REQUEST, good())
-    (key,) = asked.values
+    (key,) = backend.values
     own.memory_cache.clear()
-    asked.values[key] = HOSTILE[what]
+    backend.values[key] = HOSTILE[what]
     assert shared.get(REQUEST) is None
     assert own.get(REQUEST) is None
     assert shared.counts["refused"] == 1
     shared.put(REQUEST, good())
     own.memory_cache.clear()
-    assert shared.get(REQUEST) == good(), "paid for again, it is whole again"
+    assert shared.get(REQUEST) == good(), "a new response replaces the invalid entry"
 
 
 def test_embeddings_are_shared_and_unsupported_values_stay_local(in_memory: None) -> None:
     rows = [[0.1, -2.5e-300], [1.0, 3.0]]
     assert decode(encode(rows, "embeddings"), "embeddings") == rows
-    asked = Dictionary()
-    shared = MeshCache(dspy.cache, asked)
+    backend = Dictionary()
+    shared = MeshCache(dspy.cache, backend)
     strange = {"_fn_identifier": "dspy.dsp.colbertv2.search", "query": "x"}
     shared.put(strange, ["a passage"])
     assert shared.get(strange) == ["a passage"]
     shared.put(REQUEST, object)
     shared.put(REQUEST, {**good(), "usage": {"when": (1, 2)}})
-    assert not asked.values
+    assert not backend.values
     assert shared.counts["unshared"] == 2
 
 
 def test_a_cache_that_is_switched_off_stays_off() -> None:
-    asked = Dictionary()
+    backend = Dictionary()
     off = Cache(enable_disk_cache=False, enable_memory_cache=False, disk_cache_dir=None)
-    shared = MeshCache(off, asked)
+    shared = MeshCache(off, backend)
     shared.put(REQUEST, good())
     assert shared.get(REQUEST) is None
-    assert not asked.values
+    assert not backend.values

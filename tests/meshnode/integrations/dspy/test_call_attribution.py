@@ -26,9 +26,9 @@ def whose() -> dict[str, str]:
 class Asks(dspy.Module):
     """Calls a model in a configurable way."""
 
-    def __init__(self, way: Callable[[], Any]) -> None:
+    def __init__(self, send: Callable[[], Any]) -> None:
         super().__init__()
-        self.way = way
+        self.way = send
 
     def forward(self) -> Any:
         return self.way()
@@ -68,8 +68,8 @@ def test_program_is_attributed_from_any_thread_or_task(way: Callable[[], Any]) -
 
 
 def test_concurrent_programs_attribute_dspy_threads_exactly_and_others_by_common_fields() -> None:
-    def beside(way: Callable[[], Any]) -> Any:
-        return as_a_worker_does(("other", "r1", "", ""), lambda: as_a_worker_does(("qa", "r1", "", ""), way))
+    def beside(send: Callable[[], Any]) -> Any:
+        return as_a_worker_does(("other", "r1", "", ""), lambda: as_a_worker_does(("qa", "r1", "", ""), send))
 
     assert beside(in_threads_of_dspy) == {"program": "qa", "run": "r1"}
     assert beside(in_a_thread) == {"run": "r1"}

@@ -20,12 +20,12 @@ def test_optimized_state_round_trips_through_a_program(mesh: meshnode.BlockingMe
     assert found.state["demos"]
     compiled = mesh.local(mesh.remote("two_steps", found.state))
     assert isinstance(compiled, dspy.Module)
-    shown = [len(predictor.demos) for _, predictor in compiled.named_predictors()]
-    assert shown == [len(found.state["demos"])] * 2
+    demo_counts = [len(predictor.demos) for _, predictor in compiled.named_predictors()]
+    assert demo_counts == [len(found.state["demos"])] * 2
 
     compiled.save(tmp_path / "best.json")
     again = mesh.remote("two_steps", tmp_path / "best.json")
-    assert [len(predictor.demos) for _, predictor in again.named_predictors()] == shown
+    assert [len(predictor.demos) for _, predictor in again.named_predictors()] == demo_counts
     assert again(question="parse a document").answer == compiled(question="parse a document").answer
     scores = {
         mesh.evaluate("two_steps", examples("dev"), metric="same", state=state, keep=False).score

@@ -1,6 +1,6 @@
 """Demos for DSPy programs that the whole mesh agreed on; four real nodes, their workers, a model behind real HTTP.
 
-And what becomes of an evaluation when one of the four is killed.
+Also covers an evaluation during which one of the four is killed.
 """
 
 from __future__ import annotations
@@ -47,17 +47,17 @@ def four(nodes: Cluster, shared_mesh: meshnode.BlockingMesh) -> Iterator[None]:
     wait_until(lambda: sum(member.state == "alive" for member in shared_mesh.members()) == 3, "the two, and the caller")
 
 
-def shown(program: Any) -> dict[str, list[dict[str, Any]]]:
+def demos_of(program: Any) -> dict[str, list[dict[str, Any]]]:
     return {name: [demo.toDict() for demo in one.demos] for name, one in program.named_predictors()}
 
 
 def test_fewer_runs_are_made_if_fewer_are_wanted(mesh: meshnode.BlockingMesh, model: Model) -> None:
-    asked = []
+    request_counts = []
     for wanted in ({}, {"runs": 1}):
         before = model.total
         mesh.DemoConsensus(metric="same", k=2, **wanted).compile(mesh.remote("qa"), trainset=TRAIN)
-        asked.append(model.total - before)
-    assert asked[1] < asked[0] / 2
+        request_counts.append(model.total - before)
+    assert request_counts[1] < request_counts[0] / 2
 
 
 @pytest.mark.usefixtures("four")
@@ -65,8 +65,8 @@ def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
     mesh: meshnode.BlockingMesh, model: Model
 ) -> None:
     del model
-    told: list[RoundProgress] = []
-    optimizer = mesh.DemoConsensus(metric=said_something, k=4, deadline_s=120, on_progress=told.append)
+    updates: list[RoundProgress] = []
+    optimizer = mesh.DemoConsensus(metric=said_something, k=4, deadline_s=120, on_progress=updates.append)
     student = mesh.remote("two_steps")
     compiled = optimizer.compile(student, trainset=TRAIN)
     chosen: Any = compiled.demo_selection
@@ -75,8 +75,8 @@ def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
     assert len(chosen.proof.validators) == 4
     assert optimizer.selection == chosen
     assert compiled._compiled
-    assert not any(shown(student).values()), "the student is as it was"
-    demos = shown(compiled)
+    assert not any(demos_of(student).values()), "the student is as it was"
+    demos = demos_of(compiled)
     bootstrapped = [demo for demo in chosen.demos if set(demo) == {"query", REPLY}]
     assert bootstrapped, "the metric liked every run, so nodes had runs to propose"
     assert [{step["predictor"] for step in trace} for trace in chosen.traces] == [
@@ -86,8 +86,8 @@ def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
     assert demos[REPLY][0] == {"augmented": True, **bootstrapped[0][REPLY]}
     assert len(demos["query"]) == len(demos[REPLY]) == len(chosen.demos)
     assert compiled(question=TRAIN[0].question).answer, "it runs, and carries them to the nodes"
-    assert [one.phase for one in told][-1] == "decided"
-    assert {"candidates", "commitments"} < {one.phase for one in told}
+    assert [one.phase for one in updates][-1] == "decided"
+    assert {"candidates", "commitments"} < {one.phase for one in updates}
 
 
 @pytest.mark.usefixtures("four")
@@ -131,22 +131,22 @@ def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -
     serial: Any = dspy.BootstrapFewShot(metric=said_something, max_bootstrapped_demos=3, max_labeled_demos=0)
     with dspy.context(lm=a_model(model)):
         teacher = dspy.LabeledFewShot(k=6).compile(program, trainset=TRAIN[6:])
-        expected = shown(serial.compile(program, teacher=teacher, trainset=TRAIN[:3]))
-    answers = [bootstrapping(example.toDict()) for example in TRAIN[:3]]
-    made = [answer[BOOTSTRAPPED] for answer in answers]
-    for answer, demo in zip(answers, made, strict=True):  # each predictor is called once, so the demos are the steps
-        assert {step["predictor"]: {**step["inputs"], **step["outputs"]} for step in answer[TRACED]} == demo
-    assert {name: [{"augmented": True, **demo[name]} for demo in made] for name in made[0]} == expected
-    refused = {BOOTSTRAP: {"metric": "same", "threshold": None, "labelled": labelled}}
-    unlike = served.with_state(json.dumps(refused).encode())({"question": "?", "answer": "nothing like it"})
-    assert unlike == {BOOTSTRAPPED: None}
+        expected = demos_of(serial.compile(program, teacher=teacher, trainset=TRAIN[:3]))
+    outputs = [bootstrapping(example.toDict()) for example in TRAIN[:3]]
+    demos = [output[BOOTSTRAPPED] for output in outputs]
+    for output, demo in zip(outputs, demos, strict=True):  # each predictor is called once, so the demos are the steps
+        assert {step["predictor"]: {**step["inputs"], **step["outputs"]} for step in output[TRACED]} == demo
+    assert {name: [{"augmented": True, **demo[name]} for demo in demos] for name in demos[0]} == expected
+    rejected = {BOOTSTRAP: {"metric": "same", "threshold": None, "labelled": labelled}}
+    mismatch = served.with_state(json.dumps(rejected).encode())({"question": "?", "answer": "nothing like it"})
+    assert mismatch == {BOOTSTRAPPED: None}
 
 
 def test_demos_apply_to_all_or_named_predictors_and_unknown_ones_are_rejected() -> None:
     program = app.programs["two_steps"]()
     parts = {"query": {"question": "q", "query": "x"}, REPLY: {"question": "q", "query": "x", "answer": "a"}}
     on_a_worker.show(program, [{"question": "p", "answer": "b"}, parts], {})
-    assert shown(program)["query"] == [{"augmented": True, **parts["query"]}, {"question": "p", "answer": "b"}]
+    assert demos_of(program)["query"] == [{"augmented": True, **parts["query"]}, {"question": "p", "answer": "b"}]
     with pytest.raises(meshnode.InvalidInput, match="unknown predictors: other"):
         on_a_worker.show(program, [{"other": {"a": "b"}}], {})
     with pytest.raises(meshnode.InvalidInput, match=BOOTSTRAP):
@@ -165,7 +165,7 @@ def test_falls_back_to_local_bootstrap_with_a_reason(mesh: meshnode.BlockingMesh
     assert compiled.demo_selection.decided == "local"
     assert "has the program" in compiled.demo_selection.reason
     assert compiled.demo_selection.proof is None
-    assert [demo["answer"] for demo in shown(compiled)[REPLY]]
+    assert [demo["answer"] for demo in demos_of(compiled)[REPLY]]
 
 
 def test_compile_errors_explain_the_cause(mesh: meshnode.BlockingMesh) -> None:

@@ -54,22 +54,27 @@ def test_exception_that_cannot_be_rebuilt_is_reported_by_name() -> None:
 
 
 def test_exceptions_are_sorted_by_what_they_mean_and_not_by_their_base() -> None:
-    trouble = (dspy.LMUnsupportedModelError, dspy.LMAuthError, dspy.LMRateLimitError, dspy.LMTransportError)
+    host_specific = (dspy.LMUnsupportedModelError, dspy.LMAuthError, dspy.LMRateLimitError, dspy.LMTransportError)
     own = (dspy.LMInvalidRequestError, dspy.LMUnsupportedFeatureError, dspy.CodeExecutionError, ValueError)
-    assert issubclass(dspy.LMUnsupportedModelError, dspy.LMInvalidRequestError), "what misled"
-    assert all(is_host_specific(kind("x")) for kind in trouble)
+    assert issubclass(dspy.LMUnsupportedModelError, dspy.LMInvalidRequestError), "the base class is misleading"
+    assert all(is_host_specific(kind("x")) for kind in host_specific)
     assert not any(is_host_specific(kind("x")) for kind in own)
     assert not is_host_specific(dspy.ContextWindowExceededError(message="x"))
 
 
 def test_fingerprint_depends_on_model_endpoint_and_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    def place(**options: Any) -> str:
+    def fingerprint(**options: Any) -> str:
         return endpoint_fingerprint(
             dspy.LM(**{"model": "openai/tiny", "api_base": "http://models:80/v1", "api_key": "a", **options})
         )
 
-    assert place() == place(temperature=0.5)
-    others = {place(), place(model="openai/small"), place(api_base="http://127.0.0.1/v1"), place(api_key="b")}
+    assert fingerprint() == fingerprint(temperature=0.5)
+    others = {
+        fingerprint(),
+        fingerprint(model="openai/small"),
+        fingerprint(api_base="http://127.0.0.1/v1"),
+        fingerprint(api_key="b"),
+    }
     assert len(others) == 4
     monkeypatch.setenv("OPENAI_API_KEY", "c")
     assert endpoint_fingerprint(dspy.LM("openai/tiny")) not in others

@@ -38,7 +38,7 @@ class Nodes:
         self.known = [msgspec.structs.replace(member, **changes) for member in self.known]
 
 
-async def begun(nodes: Nodes, forwards: ForwardScheduler) -> asyncio.Task[TaskReply]:
+async def start_call(nodes: Nodes, forwards: ForwardScheduler) -> asyncio.Task[TaskReply]:
     run = asyncio.create_task(forwards.run(b"", b""))
     await asyncio.sleep(0)
     assert nodes.asked
@@ -48,18 +48,18 @@ async def begun(nodes: Nodes, forwards: ForwardScheduler) -> asyncio.Task[TaskRe
 async def test_node_temporarily_without_slots_finishes_its_calls() -> None:
     nodes = Nodes("a", "b")
     forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # all of a mesh that it uses
-    run = await begun(nodes, forwards)
+    run = await start_call(nodes, forwards)
     nodes.change(slots=0)
     forwards._refresh_nodes(forwards._refreshed_at + 1)
     nodes.asked[0][1].set_result(TaskReply(b"done"))
     assert (await run).prediction == b"done"
-    assert len(nodes.asked) == 1, "it was given up and asked again"
+    assert len(nodes.asked) == 1, "the call was abandoned and resent"
 
 
 async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
     nodes = Nodes("a", "b")
     forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
-    run = await begun(nodes, forwards)
+    run = await start_call(nodes, forwards)
     first = nodes.asked[0][0]
     nodes.known = [member for member in nodes.known if member.name != first]
     forwards._refresh_nodes(forwards._refreshed_at + 1)
@@ -72,7 +72,7 @@ async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
 async def test_timed_out_forward_is_not_retried() -> None:
     nodes = Nodes("a", "b")
     forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
-    run = await begun(nodes, forwards)
+    run = await start_call(nodes, forwards)
     nodes.asked[0][1].set_exception(MeshTimeout("qa ran longer than 3 s"))
     with pytest.raises(MeshTimeout, match="longer"):
         await run
@@ -82,27 +82,27 @@ async def test_timed_out_forward_is_not_retried() -> None:
 async def test_cancelled_forward_frees_its_slot() -> None:
     nodes = Nodes("a")
     forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
-    runs = [await begun(nodes, forwards) for _ in range(7)]
-    given = len(nodes.asked)
-    assert given < 7, "some wait for a slot"
+    runs = [await start_call(nodes, forwards) for _ in range(7)]
+    dispatched = len(nodes.asked)
+    assert dispatched < 7, "some wait for a slot"
     for run in (runs[0], runs[-1]):
         run.cancel()
         await asyncio.wait([run])
     assert nodes.asked[0][1].cancelled()
-    assert len(nodes.asked) == given + 1, "the next one has its slot"
+    assert len(nodes.asked) == dispatched + 1, "the next one has its slot"
     while any(not run.done() for run in runs):
         for _, reply in nodes.asked:
             if not reply.done():
                 reply.set_result(TaskReply(b"done"))
         await asyncio.sleep(0)
-    assert len(nodes.asked) == 6, "what was given up while it waited was never sent"
+    assert len(nodes.asked) == 6, "a call cancelled while queued is never sent"
 
 
 async def test_unanswered_forward_falls_back_to_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "REPLY_GRACE_S", -5.5)  # with 2 * 3 s: whatever takes half a second less is silence
     nodes = Nodes("a", "b", "c", "d")
     forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
-    run = await begun(nodes, forwards)
+    run = await start_call(nodes, forwards)
     for number in range(4):
         nodes.asked[number][1].set_exception(MeshTimeout("no answer"))
         for _ in range(3):

@@ -54,10 +54,10 @@ print(json.dumps({"plain": program({"question": "?"}), "error": reply["error"], 
 def test_programs_run_without_private_dspy_apis() -> None:
     run = subprocess.run([sys.executable, "-c", NEXT_RELEASE], capture_output=True, text=True, timeout=120)
     assert run.returncode == 0, run.stderr
-    told = json.loads(run.stdout.splitlines()[-1])
-    assert told["plain"] == {"answer": "it runs"}
-    assert told["error"] is None
-    assert told["said"].keys() == {feature.what for feature in FEATURES}
+    report = json.loads(run.stdout.splitlines()[-1])
+    assert report["plain"] == {"answer": "it runs"}
+    assert report["error"] is None
+    assert report["said"].keys() == {feature.what for feature in FEATURES}
 
 
 def test_missing_name_is_reported_with_both_versions() -> None:

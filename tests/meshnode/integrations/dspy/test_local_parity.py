@@ -24,7 +24,7 @@ from tests.meshnode.integrations.dspy.model import Model
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 TRIED = int(os.environ.get("EXAMPLES", "30"))  # programs
-step = st.sampled_from([(kind, what) for kind, whats in STEPS.items() for what in whats])
+step = st.sampled_from([(kind, argument) for kind, arguments in STEPS.items() for argument in arguments])
 CHANGES: dict[str, Callable[[Any], None]] = {
     "nothing": lambda program: None,
     "a demo": lambda program: setattr(program.ask, "demos", [dspy.Example(question="json", answer="mail")]),
@@ -88,7 +88,7 @@ def test_any_program_behaves_the_same_remotely_and_locally(
 @pytest.mark.parametrize("name", ["drawn", "drawn_keeping"])
 def test_changes_from_concurrent_calls_accumulate(mesh: meshnode.BlockingMesh, name: str) -> None:
     program = mesh.remote(name)
-    steps = [("remember", what) for what in ("number", "turns", "seen", "memory")]
+    steps = [("remember", argument) for argument in ("number", "turns", "seen", "memory")]
     calls = [(program, {"steps": [*steps, ("wait", "0.01")], "log": ""})] * 24
     dspy.Parallel(num_threads=8, disable_progress_bar=True)(calls)
     assert (program.calls, len(program.turns), len(program.memory.notes), list(program.seen)) == (24, 24, 24, ["2"])
@@ -125,7 +125,7 @@ def test_unserializable_result_becomes_a_stand_in_without_a_rerun(
         prediction.lock.acquire()
     assert model.total - before == 1
     assert ran_on_the_mesh() == 1
-    assert any("lock: a lock (prediction.lock) is not serializable" in said for said in mesh._linked()._warnings)
+    assert any("lock: a lock (prediction.lock) is not serializable" in warning for warning in mesh._linked()._warnings)
 
 
 def test_program_with_tools_is_never_hedged(mesh: meshnode.BlockingMesh) -> None:
@@ -147,8 +147,8 @@ def test_timeout_fails_one_call_without_affecting_others(
     waits = ["5", *["0.01"] * 11]
     calls = [(program, {"steps": [("act", n), ("ask", n), ("wait", n)], "log": str(log)}) for n in waits]
     parallel = dspy.Parallel(num_threads=6, max_errors=9, disable_progress_bar=True, return_failed_examples=True)
-    answers, _, errors = parallel(calls)
-    assert [answer is None for answer in answers] == [wait == "5" for wait in waits]
+    results, _, errors = parallel(calls)
+    assert [result is None for result in results] == [wait == "5" for wait in waits]
     assert [(type(error), "its timeout_s in @app.program" in str(error)) for error in errors] == [(MeshTimeout, True)]
     assert (Counter(model.asked) - before).total() == len(log.read_text().splitlines()) == ran_on_the_mesh() == 12
 
@@ -156,13 +156,13 @@ def test_timeout_fails_one_call_without_affecting_others(
 def test_unserializable_change_is_logged_once_and_counted(mesh: meshnode.BlockingMesh) -> None:
     before = mesh.dspy_statistics().get("changed", 0)
     mesh._linked()._warned_keys.clear()
-    said = len(mesh._linked()._warnings)
+    warning_count = len(mesh._linked()._warnings)
     program = mesh.remote("drawn")
     program.search = Search("my own text")
     for _ in range(2):
         program(steps=[], log="")
     assert mesh.dspy_statistics()["changed"] - before == 2
-    assert len(mesh._linked()._warnings) == said + 1
+    assert len(mesh._linked()._warnings) == warning_count + 1
 
 
 def test_attribute_read_by_an_external_function_counts_as_changed(mesh: meshnode.BlockingMesh) -> None:
@@ -174,4 +174,4 @@ def test_attribute_read_by_an_external_function_counts_as_changed(mesh: meshnode
     del program.mode
     before = mesh.dspy_statistics()["mesh"]
     assert program().mode == "plain"
-    assert mesh.dspy_statistics()["mesh"] == before + 1, "what no code reads is not in the way"
+    assert mesh.dspy_statistics()["mesh"] == before + 1, "an unread attribute does not prevent a remote call"

@@ -28,11 +28,11 @@ def test_mesh_model_works_as_a_dspy_lm(offered: meshnode.BlockingMesh, model: Mo
     lm = offered.lm("small", temperature=0.5)
     assert isinstance(lm, dspy.LM)
     with dspy.context(lm=lm, track_usage=True):
-        asked = model.total
+        requests_before = model.total
         first = dspy.Predict("question -> answer")(question="parse a document")
         again = dspy.Predict("question -> answer")(question="parse a document")
     assert first.answer == again.answer
-    assert model.total == asked + 1, "the second was in DSPy's cache"
+    assert model.total == requests_before + 1, "the second was in DSPy's cache"
     assert first.get_lm_usage()["mesh/small"]["total_tokens"] > 0
     assert [entry["model"] for entry in lm.history] == ["mesh/small"] * 2
     assert "api_base" not in json.dumps(lm.dump_state()), "where the mesh is reached is no part of a program"
@@ -49,8 +49,8 @@ def test_remote_program_uses_the_callers_mesh_model(
 ) -> None:
     lm = dspy.LM("mesh/small", cache=False)
     with dspy.context(lm=lm, track_usage=True):
-        answer = mesh.remote("qa")(question="parse a document")
-    assert list(answer.get_lm_usage()) == ["mesh/small"]
+        prediction = mesh.remote("qa")(question="parse a document")
+    assert list(prediction.get_lm_usage()) == ["mesh/small"]
     assert ran_on_the_mesh() == 1
 
 
@@ -63,11 +63,11 @@ def test_unknown_model_error_lists_alternatives(offered: meshnode.BlockingMesh) 
 def test_litellm_works_with_and_without_streaming(offered: meshnode.BlockingMesh, nodes: Cluster) -> None:
     import litellm
 
-    told = nodes.json("models", "env", "--node", "node-2")  # the model is at node-1
-    reached: dict[str, Any] = {"api_base": told["OPENAI_BASE_URL"], "api_key": told["OPENAI_API_KEY"]}
-    asked: dict[str, Any] = {"model": "openai/small", "messages": [{"role": "user", "content": "Hi"}], **reached}
-    whole = litellm.completion(**asked)
-    assert whole.choices[0].message.content
-    assert whole.usage.total_tokens > 0
-    parts = [chunk.choices[0].delta.content or "" for chunk in litellm.completion(**asked, stream=True)]
-    assert "".join(parts) == whole.choices[0].message.content
+    environment = nodes.json("models", "env", "--node", "node-2")  # the model is at node-1
+    reached: dict[str, Any] = {"api_base": environment["OPENAI_BASE_URL"], "api_key": environment["OPENAI_API_KEY"]}
+    request: dict[str, Any] = {"model": "openai/small", "messages": [{"role": "user", "content": "Hi"}], **reached}
+    response = litellm.completion(**request)
+    assert response.choices[0].message.content
+    assert response.usage.total_tokens > 0
+    parts = [chunk.choices[0].delta.content or "" for chunk in litellm.completion(**request, stream=True)]
+    assert "".join(parts) == response.choices[0].message.content

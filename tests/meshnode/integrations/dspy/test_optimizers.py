@@ -101,9 +101,9 @@ def test_inner_callbacks_see_the_same_events_as_locally(mesh: meshnode.BlockingM
     remote = mesh.remote("qa")
     with dspy.context(callbacks=[Callback()]):
         remote(question="parse braces")
-        told, seen = seen, []
+        local_events, seen = seen, []
         mesh.local(remote)(question="parse braces")
-    assert told == seen == ["lm openai/tiny", "module Prediction None", "module Prediction None"]
+    assert local_events == seen == ["lm openai/tiny", "module Prediction None", "module Prediction None"]
 
 
 def test_parallel_and_batch(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:

@@ -95,7 +95,7 @@ def test_bootstrap_tries_no_more_than_it_needs_while_all_succeed(mesh: meshnode.
     train = [dspy.Example(question=f"unasked so far {number}").with_inputs("question") for number in range(8)]
     optimizer = mesh.BootstrapFewShot(metric=lambda *_: True, max_bootstrapped_demos=2, max_labeled_demos=0)
     optimizer.compile(mesh.remote("qa"), trainset=train)
-    assert sum("unasked so far" in asked for asked in model.asked) == 2
+    assert sum("unasked so far" in prompt for prompt in model.asked) == 2
 
 
 def test_random_search_finds_what_dspys_finds(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
@@ -122,15 +122,15 @@ def test_session_repeats_no_request(mesh: meshnode.BlockingMesh, model: Model, t
     options: Any = {"metric": exact, "max_bootstrapped_demos": 2, "max_labeled_demos": 3, "num_candidate_programs": 1}
     data: Any = {"trainset": examples("train"), "valset": examples("dev")}
     compiled = []
-    asked = []
+    request_counts = []
     resumed = []
     for _ in range(2):
         before = model.total
         with mesh.session(run="search", runs=store) as session:
             compiled.append(dspy.BootstrapFewShotWithRandomSearch(**options).compile(mesh.remote("qa"), **data))
-        asked.append(model.total - before)
+        request_counts.append(model.total - before)
         resumed.append(session.resumed)
-    assert asked[0] > 0 == asked[1]
+    assert request_counts[0] > 0 == request_counts[1]
     assert resumed[0] == 0 < resumed[1]
     assert state(compiled[0]) == state(compiled[1])
 
@@ -194,22 +194,22 @@ def test_a_killed_optimizer_resumes_where_it_was(
             first = int(clients.stdout.readline())  # printed once its imports finish
             wait_until(lambda: model.total - before >= 12, "the optimizer's twelfth question")
             os.kill(first, signal.SIGKILL)
-            wait_until(lambda: model.in_flight == 0, "the last answers")
+            wait_until(lambda: model.in_flight == 0, "the last responses")
             model.latency_s = 0.0
             killed_at = model.total - before
             second, _ = clients.communicate("go on\n")
         finally:
             model.latency_s = 0.0
             clients.kill()
-    asked = model.total - before
-    told = json.loads(second.splitlines()[-1])
+    request_count = model.total - before
+    report = json.loads(second.splitlines()[-1])
     serial = dspy.BootstrapFewShotWithRandomSearch(metric=exact, max_bootstrapped_demos=2, num_candidate_programs=3)
-    whole_before = model.total
+    before_full_run = model.total
     expected = serial.compile(mesh.local(mesh.remote("qa")), trainset=examples("train"), valset=examples("dev"))
-    whole = model.total - whole_before
-    assert told["state"] == json.loads(json.dumps(state(expected)))
-    assert told["resumed"] >= killed_at - THREADS, "all but what was under way"
-    assert asked <= whole + THREADS, "nothing finished was asked again"
+    full_run_requests = model.total - before_full_run
+    assert report["state"] == json.loads(json.dumps(state(expected)))
+    assert report["resumed"] >= killed_at - THREADS, "all except the requests in flight"
+    assert request_count <= full_run_requests + THREADS, "no finished request was repeated"
 
 
 def test_every_runs_command_and_route_reads_a_named_run(

@@ -19,9 +19,9 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 
 @pytest.fixture(scope="module")
 def proxying() -> Iterator[Proxying]:
-    made = Proxying()
-    yield made
-    made.close()
+    instance = Proxying()
+    yield instance
+    instance.close()
 
 
 def test_programs_made_while_it_is_open_run_on_the_mesh(proxying: Proxying) -> None:

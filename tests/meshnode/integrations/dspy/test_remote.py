@@ -99,9 +99,9 @@ def test_copies_stay_remote_and_local_or_saved_ones_do_not(
     assert copies[0].predict is not remote.predict
     assert not is_remote(mesh.local(remote))
     remote.save(tmp_path / "whole", save_program=True)
-    whole = dspy.load(tmp_path / "whole", allow_pickle=True)
-    assert not is_remote(whole)
-    assert whole.predict.signature.equals(remote.predict.signature)
+    loaded = dspy.load(tmp_path / "whole", allow_pickle=True)
+    assert not is_remote(loaded)
+    assert loaded.predict.signature.equals(remote.predict.signature)
     copies[0](question="x")
     assert ran_on_the_mesh() == 1
 
@@ -168,7 +168,7 @@ def test_the_callers_adapter_is_used_on_the_node(mesh: meshnode.BlockingMesh, mo
     # The model can't read the XML of every release.
     with dspy.context(adapter=dspy.XMLAdapter()), contextlib.suppress(dspy.utils.exceptions.AdapterParseError):
         program(question="parse braces")
-    assert any("<question>" in asked for asked in model.asked)
+    assert any("<question>" in prompt for prompt in model.asked)
 
 
 async def test_awaited_program_is_awaited_on_the_node(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
@@ -180,12 +180,12 @@ async def test_awaited_program_is_awaited_on_the_node(mesh: meshnode.BlockingMes
 
 def test_typed_values_round_trip(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     fact = programs.Fact(text="braces", label=programs.Label.YES)
-    picture = dspy.Image(url="https://example.org/a.png")
+    image = dspy.Image(url="https://example.org/a.png")
     history = dspy.History(messages=[{"question": "before", "kind": "mail"}])
     remote = mesh.remote("typed")
-    got = remote(fact=fact, picture=picture, history=history)
-    expected = mesh.local(remote)(fact=fact, picture=picture, history=history)
-    assert (got.kind, got.fact, got.picture, got.history, got.pair) == (expected.kind, fact, picture, history, (1, 2.5))
+    got = remote(fact=fact, picture=image, history=history)
+    expected = mesh.local(remote)(fact=fact, picture=image, history=history)
+    assert (got.kind, got.fact, got.picture, got.history, got.pair) == (expected.kind, fact, image, history, (1, 2.5))
     assert type(got.fact) is programs.Fact
     assert got.fact.label is programs.Label.YES
     assert got.where != os.getpid()
@@ -239,8 +239,8 @@ def test_unknown_exception_type_is_reported_by_name(mesh: meshnode.BlockingMesh)
 @pytest.mark.parametrize("name", ["SystemExit", "Fact", "Popen", "app", "os", "__doc__", "CalledProcessError"])
 def test_only_exceptions_of_the_programs_modules_are_rebuilt(name: str) -> None:
     module = programs.raising()
-    told = {"type": name, "message": "m", "own": True, "args": ["m"]}
-    assert type(failures.rebuild(told, module, {}, ["subprocess_not_imported"])) is RemoteError
+    error_data = {"type": name, "message": "m", "own": True, "args": ["m"]}
+    assert type(failures.rebuild(error_data, module, {}, ["subprocess_not_imported"])) is RemoteError
 
 
 def test_unknown_programs_and_other_shapes_are_refused(mesh: meshnode.BlockingMesh) -> None:
@@ -277,17 +277,17 @@ async def test_a_streamed_program_runs_here_and_says_why(mesh: meshnode.Blocking
     before = mesh.dspy_statistics().get("here", 0)
     remote = mesh.remote("qa")
     with dspy.context(lm=dspy.utils.DummyLM([{THOUGHTS: "r", "answer": "dummy"}])):
-        told = [part async for part in dspy.streamify(remote)(question="x")]
-    assert told[-1].answer == "dummy"
+        parts = [part async for part in dspy.streamify(remote)(question="x")]
+    assert parts[-1].answer == "dummy"
     assert mesh.dspy_statistics()["here"] == before + 1
-    assert any("response or status stream" in said for said in mesh._linked()._warnings)
+    assert any("response or status stream" in warning for warning in mesh._linked()._warnings)
 
 
 def test_unreachable_model_on_nodes_falls_back_to_a_local_call(mesh: meshnode.BlockingMesh) -> None:
     before = mesh.dspy_statistics().get("here", 0)
     remote = mesh.remote("raising")
     with pytest.raises(dspy.utils.exceptions.LMTransportError, match="no route"):
-        remote(question="unreachable")  # three nodes were asked, then it was raised by the local run
+        remote(question="unreachable")  # three nodes were tried, then it was raised by the local run
     assert mesh.dspy_statistics()["here"] == before + 1
 
 
@@ -369,16 +369,16 @@ def test_forwards_of_any_thread_belong_to_the_session_that_they_are_called_in(me
         for attempt in (1, 2):
             session.variables.set("attempt", attempt)
             parallel = dspy.Parallel(num_threads=4, disable_progress_bar=True)
-            told = parallel([(program, {"name": "attempt"})] * 8)
-            assert [each.value for each in told] == [attempt] * 8
+            results = parallel([(program, {"name": "attempt"})] * 8)
+            assert [each.value for each in results] == [attempt] * 8
     assert "_mesh_session" not in dspy.settings.copy()
 
 
 def test_a_module_in_place_of_its_name_is_refused_with_the_name(mesh: meshnode.BlockingMesh) -> None:
-    for ask in (mesh.evaluate, mesh.optimize):
+    for method in (mesh.evaluate, mesh.optimize):
         with pytest.raises(
             InvalidInput, match=r"its name in the app, 'two_steps'; mesh\.Evaluate\(…\) .* take modules$"
         ):
-            ask(mesh.remote("two_steps"), examples(2))
+            method(mesh.remote("two_steps"), examples(2))
         with pytest.raises(InvalidInput, match=r"is a Predict; give its name in the app; mesh\.Evaluate\(…\)"):
-            ask(dspy.Predict("question -> answer"), examples(2))
+            method(dspy.Predict("question -> answer"), examples(2))

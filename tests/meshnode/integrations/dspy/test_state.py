@@ -24,14 +24,14 @@ LM = {"model": "openai/tiny", "type": "chat", "cache": False, "kwargs": {}}
 
 def good() -> dict[str, Any]:
     module = programs.qa()
-    whole: dict[str, Any] = json.loads(state.dump(module, classes_of(module)))
-    return whole
+    dumped: dict[str, Any] = json.loads(state.dump(module, classes_of(module)))
+    return dumped
 
 
 def changed(change: Callable[[dict[str, Any]], Any]) -> bytes:
-    whole = good()
-    change(whole["predict"])
-    return json.dumps(whole).encode()
+    dumped = good()
+    change(dumped["predict"])
+    return json.dumps(dumped).encode()
 
 
 HOSTILE: Mapping[str, Callable[[dict[str, Any]], Any]] = {
@@ -98,18 +98,18 @@ def test_malformed_state_is_rejected(data: bytes) -> None:
 
 
 def test_worker_refuses_a_hostile_state_as_invalid_input() -> None:
-    made = Programs(_app())
+    builder = Programs(_app())
     with pytest.raises(InvalidInput, match="api_base"):
-        made.build("qa", changed(HOSTILE["an endpoint"]))
-    assert made.build("qa", changed(lambda p: None)).name == "qa"
+        builder.build("qa", changed(HOSTILE["an endpoint"]))
+    assert builder.build("qa", changed(lambda p: None)).name == "qa"
 
 
 def test_worker_builds_a_program_once_for_all_its_states() -> None:
     calls = []
     app = _app(lambda: calls.append(1))
-    made = Programs(app)
+    builder = Programs(app)
     for number in range(3):
-        made.build("qa", changed(lambda p, n=number: p["signature"].update(instructions=f"Do {n}.")))  # type: ignore[misc]  # a lambda's default
+        builder.build("qa", changed(lambda p, n=number: p["signature"].update(instructions=f"Do {n}.")))  # type: ignore[misc]  # a lambda's default
     assert len(calls) == 1
 
 
@@ -145,7 +145,7 @@ def test_state_round_trips(build: Callable[[], Any]) -> None:
 
 def call(**changes: Any) -> dict[str, Any]:
     settings: Any = {"max_trace_size": 10, "disable_history": True, "max_errors": 1, "num_threads": 1}
-    whole: dict[str, Any] = {
+    call_data: dict[str, Any] = {
         "args": [],
         "kwargs": {"question": "x"},
         "lm": None,
@@ -153,7 +153,7 @@ def call(**changes: Any) -> dict[str, Any]:
         "async": False,
         "settings": settings,
     }
-    return {CALL: {**whole, **changes}}
+    return {CALL: {**call_data, **changes}}
 
 
 @pytest.mark.parametrize(
@@ -217,8 +217,8 @@ def test_unserializable_value_is_reported(value: Any) -> None:
 
 
 def test_image_is_rebuilt_without_fetching_its_url() -> None:
-    made = decode({TAG: "model", "class": "Image", "fields": {"url": "/etc/passwd"}}, codec.known_classes([]))
-    assert made.url == "/etc/passwd"
+    decoded = decode({TAG: "model", "class": "Image", "fields": {"url": "/etc/passwd"}}, codec.known_classes([]))
+    assert decoded.url == "/etc/passwd"
 
 
 def _app(built: Callable[[], Any] = lambda: None) -> Any:
@@ -235,8 +235,8 @@ def _app(built: Callable[[], Any] = lambda: None) -> Any:
 
 
 def a_signature() -> dict[str, Any]:
-    made: dict[str, Any] = signature_as_data(dspy.Signature("question, place: int -> answer: list, sure: bool", "Say."))
-    return made
+    data: dict[str, Any] = signature_as_data(dspy.Signature("question, place: int -> answer: list, sure: bool", "Say."))
+    return data
 
 
 HOSTILE_SIGNATURES: Mapping[str, Callable[[dict[str, Any]], Any]] = {
@@ -255,8 +255,8 @@ HOSTILE_SIGNATURES: Mapping[str, Callable[[dict[str, Any]], Any]] = {
 @pytest.mark.parametrize("what", HOSTILE_SIGNATURES)
 def test_hostile_signature_in_a_trace_is_refused(what: str) -> None:
     data = a_signature()
-    made = signature_from_data(data)
-    assert signature_as_data(made) == data
+    signature = signature_from_data(data)
+    assert signature_as_data(signature) == data
     HOSTILE_SIGNATURES[what](data)
     with pytest.raises(InvalidInput):
         signature_from_data(data)

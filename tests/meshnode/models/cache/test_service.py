@@ -19,7 +19,7 @@ from meshnode.node import Node
 
 
 class Net:
-    """Nodes in one process. `dead` can't be reached, `silent` never answer; gossip has noticed neither."""
+    """Nodes in one process. `dead` can't be reached, `silent` never respond; gossip has noticed neither."""
 
     def __init__(self) -> None:
         self.members: dict[str, Member] = {}
@@ -51,7 +51,7 @@ class MeshOf:
         self._net.served[self._node_id][kind] = responder
 
     def request(self, peer: str, message: Any, *, timeout_s: float) -> Awaitable[Any]:
-        async def answer() -> Any:
+        async def respond() -> Any:
             self._net.asked.append((self._node_id, peer))
             await asyncio.sleep(0)
             if peer in self._net.dead:
@@ -61,7 +61,7 @@ class MeshOf:
                 raise MeshTimeout("late")
             return self._net.served[peer][type(message)](message, Caller(self._node_id, 0.0))
 
-        return answer()
+        return respond()
 
 
 def key(name: object) -> bytes:
@@ -127,9 +127,9 @@ async def test_unresponsive_owner_is_skipped_after_one_timeout(
     net.silent.add("n0")
     assert await client.get(key("a")) is None
     assert client.statistics()["late"] == 1
-    asked = len(net.asked)
+    request_count = len(net.asked)
     assert await client.get(key("b")) is None
-    assert len(net.asked) == asked
+    assert len(net.asked) == request_count
     assert client.statistics()["misses"] == 2
 
 
@@ -140,8 +140,8 @@ async def test_oversized_values_are_rejected() -> None:
     client.put(b"no key", b"v")
     await settled(client)
     assert client.statistics()["refused"] == 2
-    answer = net.served["n0"][CachePut](CachePut(key("a"), bytes(ENTRY_BYTES + 1)), Caller("c", 0.0))
-    assert not answer.kept
+    response = net.served["n0"][CachePut](CachePut(key("a"), bytes(ENTRY_BYTES + 1)), Caller("c", 0.0))
+    assert not response.kept
     net.served["n0"][CacheGet] = lambda *_: CacheLookupResult(bytes(ENTRY_BYTES + 1))
     assert await client.get(key("a")) is None
     assert node.statistics()["entries"] == 0
@@ -194,8 +194,8 @@ async def test_generation_time_is_replicated_with_the_value(monkeypatch: pytest.
     nodes[0].put(key("nobody asked"), b"v")
     await settled(*nodes)
     assert await nodes[1].get(key("slow")) == b"v"
-    kept = [node.store for node in nodes if node.store is not None and node.store.get(key("slow"))]
-    assert len(kept) >= 2
-    assert all(30.0 <= store.worth_s(key("slow")) < 40.0 for store in kept)
+    holders = [node.store for node in nodes if node.store is not None and node.store.get(key("slow"))]
+    assert len(holders) >= 2
+    assert all(30.0 <= store.worth_s(key("slow")) < 40.0 for store in holders)
     assert nodes[0].store is not None
     assert nodes[0].store.worth_s(key("nobody asked")) == 1.0

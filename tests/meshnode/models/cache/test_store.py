@@ -24,11 +24,11 @@ def test_least_recently_used_is_evicted_first() -> None:
 
 
 def test_size_and_entry_bounds_always_hold() -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     store = Store(20_000, max_entries=30)
     held: dict[bytes, bytes] = {}
     for _ in range(3_000):
-        name, value = key(chance.randrange(100)), bytes(chance.randrange(1, 2_000))
+        name, value = key(rng.randrange(100)), bytes(rng.randrange(1, 2_000))
         assert store.put(name, value)
         held[name] = value
         assert store.bytes <= 20_000
@@ -49,8 +49,8 @@ def test_oversized_values_and_malformed_keys_are_rejected() -> None:
 
 
 def test_expensive_entries_are_evicted_last() -> None:
-    room = 2 * (OVERHEAD_BYTES + 1000)
-    store = Store(room)
+    capacity = 2 * (OVERHEAD_BYTES + 1000)
+    store = Store(capacity)
     store.put(key("slow"), bytes(1000), worth_s=20.0)
     store.put(key("quick"), bytes(1000), worth_s=0.2)
     store.put(key("new"), bytes(1000), worth_s=1.0)
@@ -71,7 +71,7 @@ def test_estimates_savings_of_a_larger_cache() -> None:
     assert store.missed_s == 6.0
     store.resize(OVERHEAD_BYTES + 10)
     assert (len(store), store.bytes) == (1, OVERHEAD_BYTES + 10)
-    assert store.put(key("e"), bytes(10), worth_s=float("nan")), "a peer may say anything"
+    assert store.put(key("e"), bytes(10), worth_s=float("nan")), "a peer may send anything"
     assert store.worth_s(key("e")) == 1.0
 
 
@@ -80,12 +80,12 @@ def saved_s() -> tuple[float, float]:
 
     Requests follow Zipf's law, and a tenth of the responses are large and slow.
     """
-    chance, room = random.Random(7), 200_000
-    asked = chance.choices(range(3_000), [1 / (1 + name) ** 0.8 for name in range(3_000)], k=20_000)
-    took_s = {name: 30.0 if name % 10 == 0 else 1.0 for name in asked}
-    length = {name: 3_000 if name % 10 == 0 else 600 for name in asked}
-    store, used, held, saved = Store(room), dict[int, None](), 0, 0.0
-    for name in asked:
+    rng, capacity = random.Random(7), 200_000
+    lookups = rng.choices(range(3_000), [1 / (1 + name) ** 0.8 for name in range(3_000)], k=20_000)
+    took_s = {name: 30.0 if name % 10 == 0 else 1.0 for name in lookups}
+    length = {name: 3_000 if name % 10 == 0 else 600 for name in lookups}
+    store, used, held, saved = Store(capacity), dict[int, None](), 0, 0.0
+    for name in lookups:
         if store.get(key(name)) is None:
             store.put(key(name), bytes(length[name]), took_s[name])
         if name in used:
@@ -94,7 +94,7 @@ def saved_s() -> tuple[float, float]:
         else:
             held += length[name] + OVERHEAD_BYTES
         used[name] = None
-        while held > room:
+        while held > capacity:
             oldest = next(iter(used))
             del used[oldest]
             held -= length[oldest] + OVERHEAD_BYTES

@@ -13,8 +13,8 @@ NOTE = "{answer}        # note: the value you produce must exactly match (no ext
 SHOWN = [("Parse a JSON document.", "json"), ("Send a mail to a server.", "smtplib"), ("Walk a directory.", "os")]
 
 
-def plain(question: str, shown: list[tuple[str, str]] = SHOWN) -> list[Message]:
-    blocks = [f"Docstring: {text}\nModule: {label}" for text, label in shown]
+def plain(question: str, demos: list[tuple[str, str]] = SHOWN) -> list[Message]:
+    blocks = [f"Docstring: {text}\nModule: {label}" for text, label in demos]
     return [
         Message("system", "You name modules."),
         Message("user", "\n\n".join(["Name the module.", *blocks, f"Docstring: {question}\nModule:"])),
@@ -22,17 +22,17 @@ def plain(question: str, shown: list[tuple[str, str]] = SHOWN) -> list[Message]:
 
 
 def chat_adapter(
-    question: str, shown: list[tuple[str, str]], *, fields: tuple[str, ...] = ("answer",)
+    question: str, demos: list[tuple[str, str]], *, fields: tuple[str, ...] = ("answer",)
 ) -> list[Message]:
     """Build a prompt in the format of dspy 3.4.1's ChatAdapter."""
     typed = "\n\n".join(f"[[ ## {name} ## ]]\n{{{name}}}" for name in fields)
     messages = [
         Message("system", f"Your input fields are:\n1. `docstring` (str):\n\n{typed}\n\n[[ ## completed ## ]]\n")
     ]
-    for text, label in shown:
-        said = "".join(f"[[ ## {name} ## ]]\n{label if name == 'answer' else 'Because.'}\n\n" for name in fields)
+    for text, label in demos:
+        outputs = "".join(f"[[ ## {name} ## ]]\n{label if name == 'answer' else 'Because.'}\n\n" for name in fields)
         messages.append(Message("user", f"[[ ## docstring ## ]]\n{text}"))
-        messages.append(Message("assistant", f"{said}[[ ## completed ## ]]\n"))
+        messages.append(Message("assistant", f"{outputs}[[ ## completed ## ]]\n"))
     markers = ", then ".join(f"`[[ ## {name} ## ]]`" for name in fields)
     tail = (
         f"Respond with the corresponding output fields, starting with the field {markers}, "
@@ -41,13 +41,13 @@ def chat_adapter(
     return [*messages, Message("user", f"[[ ## docstring ## ]]\n{question}\n\n{tail}")]
 
 
-def xml_adapter(question: str, shown: list[tuple[str, str]], asked: str, system: str = "") -> list[Message]:
+def xml_adapter(question: str, demos: list[tuple[str, str]], template: str, system: str = "") -> list[Message]:
     """Build a prompt in the format of DSPy 3.5's XMLAdapter."""
     messages = [Message("system", f"Your input fields are:\n1. `docstring` (str):\nYour output fields are:\n{system}")]
-    for text, label in shown:
+    for text, label in demos:
         messages.append(Message("user", f"<docstring>\n{text}\n</docstring>"))
         messages.append(Message("assistant", f"<answer>\n{label}\n</answer>"))
-    tail = f"Output format (replace placeholders):\n{asked}\n\nUse this format for text outputs. Put field tags on …"
+    tail = f"Output format (replace placeholders):\n{template}\n\nUse this format for text outputs. Put field tags on …"
     return [*messages, Message("user", f"<docstring>\n{question}\n</docstring>\n\n{tail}")]
 
 
@@ -79,8 +79,8 @@ def test_the_instruction_before_the_first_demonstration_is_not_part_of_it() -> N
 
 
 def test_a_line_inside_the_question_that_looks_like_a_label_stays_text() -> None:
-    shown = [("Alpha.\nReturns: a gadget", "first"), ("Beta.\nReturns: a widget", "second")]
-    assert answer(plain("Gamma.\nReturns: the widget", shown)) == "second"
+    demos = [("Alpha.\nReturns: a gadget", "first"), ("Beta.\nReturns: a widget", "second")]
+    assert answer(plain("Gamma.\nReturns: the widget", demos)) == "second"
 
 
 def test_trailing_whitespace_and_empty_labels_are_ignored() -> None:
@@ -99,16 +99,16 @@ def test_chat_adapter_response_format() -> None:
 
 
 def test_reasoning_explains_the_match() -> None:
-    said = answer(chat_adapter("a mail", SHOWN, fields=("reasoning", "answer")))
-    assert said == (
+    output = answer(chat_adapter("a mail", SHOWN, fields=("reasoning", "answer")))
+    assert output == (
         "[[ ## reasoning ## ]]\nRepeating the nearest of 3 demonstrations, by words in common (cosine 0.612).\n\n"
         "[[ ## answer ## ]]\nsmtplib\n\n[[ ## completed ## ]]"
     )
 
 
 def test_chat_adapter_without_demonstrations_says_unknown_and_why() -> None:
-    said = answer(chat_adapter("a mail", [], fields=("reasoning", "answer")))
-    assert said == (
+    output = answer(chat_adapter("a mail", [], fields=("reasoning", "answer")))
+    assert output == (
         "[[ ## reasoning ## ]]\nNo demonstrations to go by.\n\n[[ ## answer ## ]]\nunknown\n\n[[ ## completed ## ]]"
     )
 
@@ -138,10 +138,10 @@ def test_typed_field_defaults_to_a_valid_value(note: str, default: str) -> None:
 
 
 def test_xml_adapter_response_format() -> None:
-    asked = "<reasoning>\n{reasoning}\n</reasoning>\n\n<answer>\n{answer}\n</answer>"
-    said = answer(xml_adapter("a mail", SHOWN, asked))
-    why = "Repeating the nearest of 3 demonstrations, by words in common (cosine 0.612)."
-    assert said == f"<reasoning>\n{why}\n</reasoning>\n\n<answer>\nsmtplib\n</answer>"
+    template = "<reasoning>\n{reasoning}\n</reasoning>\n\n<answer>\n{answer}\n</answer>"
+    output = answer(xml_adapter("a mail", SHOWN, template))
+    reasoning = "Repeating the nearest of 3 demonstrations, by words in common (cosine 0.612)."
+    assert output == f"<reasoning>\n{reasoning}\n</reasoning>\n\n<answer>\nsmtplib\n</answer>"
 
 
 @pytest.mark.parametrize(
@@ -156,17 +156,19 @@ def test_xml_adapter_response_format() -> None:
     ],
 )
 def test_typed_xml_field_defaults_to_a_valid_value(kind: str, placeholder: str, default: str) -> None:
-    asked = f"<answer>\n{placeholder}\n</answer>"
-    assert answer(xml_adapter("x", [], asked, f"1. `answer` ({kind}):")) == f"<answer>\n{default}\n</answer>"
+    template = f"<answer>\n{placeholder}\n</answer>"
+    assert answer(xml_adapter("x", [], template, f"1. `answer` ({kind}):")) == f"<answer>\n{default}\n</answer>"
 
 
 def test_similarity_is_tf_idf_cosine() -> None:
-    likeness = Index(["a b", "a c c"]).similarities("a c")
+    similarities = Index(["a b", "a c c"]).similarities("a c")
     idf_a, idf_rare = 1.0, 1.0 + math.log(3 / 2)
     tf_c = 1.0 + math.log(2)
     question = math.hypot(idf_a, idf_rare)
-    assert likeness[0] == pytest.approx(idf_a * idf_a / question / math.hypot(idf_a, idf_rare))
-    assert likeness[1] == pytest.approx((idf_a**2 + tf_c * idf_rare**2) / question / math.hypot(idf_a, tf_c * idf_rare))
+    assert similarities[0] == pytest.approx(idf_a * idf_a / question / math.hypot(idf_a, idf_rare))
+    assert similarities[1] == pytest.approx(
+        (idf_a**2 + tf_c * idf_rare**2) / question / math.hypot(idf_a, tf_c * idf_rare)
+    )
 
 
 @given(st.text(max_size=80), st.lists(st.tuples(st.text(max_size=40), st.sampled_from(["x", "y"])), max_size=4))

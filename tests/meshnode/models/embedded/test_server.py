@@ -66,13 +66,13 @@ async def test_chat_completion_and_token_counts() -> None:
 
 
 async def test_responses_api() -> None:
-    asks: dict[str, Any] = {"model": "tiny", "instructions": "You name modules.", "input": PROMPT}
+    request: dict[str, Any] = {"model": "tiny", "instructions": "You name modules.", "input": PROMPT}
     async with client_and_server() as (client, server):
-        reply = (await client.post("/responses", json=asks)).raise_for_status().json()
+        reply = (await client.post("/responses", json=request)).raise_for_status().json()
         assert reply["object"] == "response"
         assert [part["text"] for item in reply["output"] for part in item["content"]] == ["mail box"]
         assert reply["usage"]["output_tokens"] == 2
-        streamed = (await client.post("/responses", json=asks | {"stream": True})).raise_for_status().text
+        streamed = (await client.post("/responses", json=request | {"stream": True})).raise_for_status().text
         stream_events = [
             json.loads(line.removeprefix("data: ")) for line in streamed.splitlines() if line.startswith("data: ")
         ]
@@ -81,9 +81,9 @@ async def test_responses_api() -> None:
             == "mail box"
         )
         assert stream_events[-1]["type"] == "response.completed"
-        refused = await client.post("/responses", json={"model": "tiny", "input": 7})
-        assert refused.status_code == 400
-        assert "a string or a list" in refused.json()["error"]["message"]
+        rejected = await client.post("/responses", json={"model": "tiny", "input": 7})
+        assert rejected.status_code == 400
+        assert "a string or a list" in rejected.json()["error"]["message"]
         assert server.statistics.invalid == 1
 
 
@@ -153,9 +153,9 @@ async def test_garbage_instead_of_http_leaves_the_server_serving() -> None:
 
 async def test_api_key_is_required() -> None:
     async with client_and_server(Settings(key="secret"), key="wrong") as (client, server):
-        for given in ({}, {"Authorization": ""}, {"Authorization": "Bearer secret"}):
-            reply = await client.post("/chat/completions", json=body(), headers=given)
-            allowed = given.get("Authorization") == "Bearer secret"
+        for headers in ({}, {"Authorization": ""}, {"Authorization": "Bearer secret"}):
+            reply = await client.post("/chat/completions", json=body(), headers=headers)
+            allowed = headers.get("Authorization") == "Bearer secret"
             assert reply.status_code == (200 if allowed else 401)
             if not allowed:
                 assert reply.json()["error"]["code"] == "invalid_api_key"
@@ -175,10 +175,10 @@ async def test_rate_limit_returns_retry_after() -> None:
 
 
 async def test_concurrency_limit_rejects_excess_and_releases_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    go_on = asyncio.Event()
+    resume = asyncio.Event()
 
     async def latency(_: float) -> None:
-        await go_on.wait()
+        await resume.wait()
 
     monkeypatch.setattr(api, "asyncio", SimpleNamespace(**{**vars(asyncio), "sleep": latency}))
     async with client_and_server(Settings(latency_s=0.2, max_concurrent=3)) as (client, server):
@@ -186,7 +186,7 @@ async def test_concurrency_limit_rejects_excess_and_releases_slots(monkeypatch: 
         async with asyncio.timeout(60):
             while sum(task.done() for task in request) < 5:  # noqa: ASYNC110 - any five of them
                 await asyncio.sleep(0.005)
-        go_on.set()
+        resume.set()
         replies = await asyncio.gather(*request)
         assert sorted(reply.status_code for reply in replies) == [200] * 3 + [429] * 5
         assert server.statistics.in_flight_max == 3
@@ -209,9 +209,9 @@ async def test_injected_failures_follow_rate_and_seed() -> None:
 async def test_an_answer_takes_at_least_the_latency() -> None:
     async with client_and_server(Settings(latency_s=0.2, jitter_s=0.05)) as (client, _):
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         await asyncio.gather(*(client.post("/chat/completions", json=body()) for _ in range(5)))
-        assert loop.time() - began >= 0.15
+        assert loop.time() - started_at >= 0.15
 
 
 def test_a_taken_port_is_one_clear_error() -> None:

@@ -28,9 +28,9 @@ from tests.waiting import until
 PRICED = {"price_input": 2, "price_output": 10, "budget_usd": 1}
 
 
-def call(form: Form = "chat", content: Any = "hi", **fields: Any) -> Call:
-    prompt = {"input" if form == "responses" else "messages": [{"role": "user", "content": content}]}
-    return Call("m", form, json.dumps({"model": "m", **prompt, **fields}).encode(), stream="stream" in fields)
+def call(api_format: Form = "chat", content: Any = "hi", **fields: Any) -> Call:
+    prompt = {"input" if api_format == "responses" else "messages": [{"role": "user", "content": content}]}
+    return Call("m", api_format, json.dumps({"model": "m", **prompt, **fields}).encode(), stream="stream" in fields)
 
 
 def spent_usd(node: Node) -> float:
@@ -42,8 +42,8 @@ async def test_hidden_input_stays_within_the_budget(hidden: dict[str, Any]) -> N
     body = {"id": "r", "status": "completed", "output": [], "usage": {"input_tokens": 100_000, "output_tokens": 100}}
     async with Stub(whole(200, body)) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
         request = call("responses", max_output_tokens=100, **hidden)
-        answers = await asyncio.gather(*(node.models.ask(request) for _ in range(20)))
-        assert sorted(answer.status for answer in answers) == [200] * 4 + [402] * 16
+        responses = await asyncio.gather(*(node.models.ask(request) for _ in range(20)))
+        assert sorted(response.status for response in responses) == [200] * 4 + [402] * 16
         assert spent_usd(node) == pytest.approx(0.804)
 
 
@@ -63,9 +63,9 @@ async def test_missing_usage_is_charged_as_reserved() -> None:
     async with Stub(queued, running_total) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
         await node.models.ask(call("responses", max_output_tokens=4000, background=True))
         assert spent_usd(node) == pytest.approx(0.04, rel=0.01)
-        answer = await node.models.ask(call(max_tokens=4000, stream=True))
-        await anext(answer.chunks)
-        await answer.aclose()
+        response = await node.models.ask(call(max_tokens=4000, stream=True))
+        await anext(response.chunks)
+        await response.aclose()
         assert spent_usd(node) == pytest.approx(0.08, rel=0.01)
 
 

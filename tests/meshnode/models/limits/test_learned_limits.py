@@ -49,12 +49,12 @@ def test_parses_anthropic_rate_limit_headers() -> None:
 
 
 def test_limit_is_learned_when_near_and_updated_when_changed() -> None:
-    learner, told = RateLimitLearner(), Rules(500)
-    assert learner.on_reported(0, NONE, told, is_near=False) is None
-    assert learner.on_reported(1, NONE, told, is_near=True) == told
-    assert learner.on_reported(2, told, told, is_near=True) is None
-    assert learner.on_reported(3, told, Rules(1000), is_near=False) is None  # servers may disagree
-    assert learner.on_reported(100, told, Rules(1000), is_near=False) == Rules(1000)
+    learner, configured = RateLimitLearner(), Rules(500)
+    assert learner.on_reported(0, NONE, configured, is_near=False) is None
+    assert learner.on_reported(1, NONE, configured, is_near=True) == configured
+    assert learner.on_reported(2, configured, configured, is_near=True) is None
+    assert learner.on_reported(3, configured, Rules(1000), is_near=False) is None  # servers may disagree
+    assert learner.on_reported(100, configured, Rules(1000), is_near=False) == Rules(1000)
 
 
 def test_unconfirmed_limit_expires() -> None:

@@ -22,18 +22,18 @@ UPSTREAMS = {
 }
 
 
-async def first_turn(api, form):
+async def first_turn(api, api_format):
     """Return the fields of a request that sends the first response back."""
     async with endpoint(api, UPSTREAMS[api]) as (_, send):
-        response = json.loads((await send(call(form, input="hi", thinking=THINKING))).body)
-    if form == "responses":
+        response = json.loads((await send(call(api_format, input="hi", thinking=THINKING))).body)
+    if api_format == "responses":
         return {"input": response["output"]}
-    return {"messages": [response["choices"][0]["message"] if form == "chat" else response]}
+    return {"messages": [response["choices"][0]["message"] if api_format == "chat" else response]}
 
 
-async def second_turn(api, form, fields, handler=None):
+async def second_turn(api, api_format, fields, handler=None):
     async with endpoint(api, handler or UPSTREAMS[api]) as (stub, send):
-        await send(call(form, thinking=THINKING, **fields))
+        await send(call(api_format, thinking=THINKING, **fields))
         return stub.asked[-1].body.decode()
 
 
@@ -48,8 +48,8 @@ async def test_another_node_can_continue_the_tool_loop(api, form, monkeypatch) -
 
 @pytest.mark.parametrize("api", ["anthropic", "gemini"])
 async def test_client_may_return_only_the_standard_fields(api) -> None:
-    (made,) = (await first_turn(api, "chat"))["messages"][0]["tool_calls"]
-    message = {"role": "assistant", "tool_calls": [{"id": made["id"], "function": made["function"]}]}
+    (tool_call,) = (await first_turn(api, "chat"))["messages"][0]["tool_calls"]
+    message = {"role": "assistant", "tool_calls": [{"id": tool_call["id"], "function": tool_call["function"]}]}
     assert "REQUIRED" in await second_turn(api, "chat", {"messages": [message]})
 
 

@@ -74,33 +74,33 @@ STREAMS = {
     ],
 }
 TRANSLATIONS = [
-    (name, form)
+    (name, api_format)
     for name in STREAMS
-    for form in ("chat", "messages", "responses")
-    if (name.split()[0], form) not in (("openai", "chat"), ("anthropic", "messages"))
+    for api_format in ("chat", "messages", "responses")
+    if (name.split()[0], api_format) not in (("openai", "chat"), ("anthropic", "messages"))
 ]
 
 
 @asynccontextmanager
-async def translated(name, form, stream):
+async def translated(name, api_format, stream):
     api = name.split()[0]
     async with endpoint(api, only_chat(events(*stream)) if api == "openai" else events(*stream)) as (_, send):
-        yield await send(call(form, stream=True, input="hi"))
+        yield await send(call(api_format, stream=True, input="hi"))
 
 
-async def accumulate(form: str, body: bytes):
+async def accumulate(api_format: str, body: bytes):
     """Read a stream with its vendor's SDK, and return the text and the tool calls."""
-    sdk = anthropic.AsyncAnthropic if form == "messages" else openai.AsyncOpenAI
+    sdk = anthropic.AsyncAnthropic if api_format == "messages" else openai.AsyncOpenAI
     async with (
         Stub(whole(200, body, {"content-type": "text/event-stream"})) as stub,
         sdk(base_url=stub.base, api_key="made-up") as client,
     ):
-        if form == "messages":
+        if api_format == "messages":
             async with client.messages.stream(model="m", messages=[], max_tokens=9) as stream:
                 message = await stream.get_final_message()
                 assert message.stop_reason == "tool_use"
                 return await stream.get_final_text(), [(one.name, one.input) for one in message.content[-2:]]
-        if form == "chat":
+        if api_format == "chat":
             async with client.chat.completions.stream(model="m", messages=[]) as stream:
                 message = (await stream.get_final_completion()).choices[0].message
             assert message.role == "assistant"

@@ -76,10 +76,11 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
     others[0].demos.make = Liar
     await others[1].variables.register("demos.diversity", int, 600)
     seen: list[tuple[str, RoundProgress]] = []
-    stop = others[2].mesh.subscribe(RoundProgress, lambda peer, told: seen.append((peer, told)))
-    told: list[RoundProgress] = []
+    stop = others[2].mesh.subscribe(RoundProgress, lambda peer, progress: seen.append((peer, progress)))
+    updates: list[RoundProgress] = []
     chosen = await asyncio.wait_for(
-        one.demos.select("colour", examples(24), k=3, deadline_s=DEADLINE_S, on_progress=told.append), DEADLINE_S + 30
+        one.demos.select("colour", examples(24), k=3, deadline_s=DEADLINE_S, on_progress=updates.append),
+        DEADLINE_S + 30,
     )
     assert (chosen.decided, chosen.reason, chosen.fault_tolerance) == ("mesh", "", "byzantine-tolerant")
     assert len(chosen.demos) == 3
@@ -89,13 +90,13 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
         proof = state.proof()
         assert proof is not None
         assert of_proof(proof).digest == chosen.digest
-        assert state.rules.weights == Weights(diversity=600), "the mesh's weights, whoever opens the round"
+        assert state.rules.weights == Weights(diversity=600), "the mesh's weights, whichever node opens the round"
     assert chosen.proof is not None
-    _check_what_was_told(one, others[2], chosen, told, seen)
+    _check_progress(one, others[2], chosen, updates, seen)
     stop()
     again = of_proof(msgspec.json.decode(msgspec.json.encode(chosen.proof), type=type(chosen.proof)))
     assert again.demos == chosen.demos
-    assert list((tmp_path / "n1" / "demos").iterdir()), "what was signed is on disk"
+    assert list((tmp_path / "n1" / "demos").iterdir()), "signed messages are on disk"
     _check_by_command(tmp_path / "proof.json", chosen)
     with pytest.raises(meshnode.InvalidInput, match="proof is invalid"):
         of_proof(msgspec.structs.replace(chosen.proof, round_id="another"))
@@ -116,26 +117,26 @@ def _check_that_no_lie_moved_a_score(chosen: Selection, liar: str) -> None:
     demos = [msgspec.json.decode(one.demo) for one in merge(chosen.proof.candidates)]
     honest = [reveal.scores for reveal in read(chosen.proof.value).reveals if reveal.node_id != liar]
     for demo, score in zip(chosen.demos, chosen.scores, strict=True):
-        said = [scores[demos.index(demo)] for scores in honest]
-        assert min(said) <= round(score * SCALE) <= max(said)
+        reported = [scores[demos.index(demo)] for scores in honest]
+        assert min(reported) <= round(score * SCALE) <= max(reported)
 
 
-def _check_what_was_told(
+def _check_progress(
     one: meshnode.Node,
     watching: meshnode.Node,
     chosen: Selection,
-    told: list[RoundProgress],
+    updates: list[RoundProgress],
     seen: list[tuple[str, RoundProgress]],
 ) -> None:
-    phases = list(dict.fromkeys(step.phase for step in told))
+    phases = list(dict.fromkeys(step.phase for step in updates))
     assert phases[0] == "invited"
     assert phases[-1] == "decided"
     assert {"candidates", "commitments"} < set(phases)
-    last = told[-1]
+    last = updates[-1]
     assert (last.result, last.validators, last.quorum) == (chosen.digest, 4, 3)
     assert len(last.certificate) == 64
-    assert max(step.scored for step in told) == last.candidates
-    assert all(describe(step) for step in told)
+    assert max(step.scored for step in updates) == last.candidates
+    assert all(describe(step) for step in updates)
     assert one.demos.rounds()[-1] == last
     assert watching.demos.rounds()[-1].certificate == last.certificate
     # Telemetry may drop events, but not those of every validator for a phase.
@@ -151,8 +152,8 @@ def _check_by_command(file: Path, chosen: Selection) -> None:
     held = CliRunner().invoke(demos, ["verify", str(file)])
     assert held.exit_code == 0
     assert f"holds: 3 demos, digest {chosen.digest}" in held.output
-    shown = CliRunner().invoke(demos, ["show", "--json", str(file)])
-    assert json.loads(shown.output)["demos"] == chosen.demos
+    result = CliRunner().invoke(demos, ["show", "--json", str(file)])
+    assert json.loads(result.output)["demos"] == chosen.demos
     file.write_bytes(msgspec.json.encode(msgspec.structs.replace(proof, mesh_id="another")))
     assert CliRunner().invoke(demos, ["verify", str(file)]).exit_code != 0
     file.write_bytes(b"{}")
@@ -195,15 +196,15 @@ async def test_a_single_node_selects_locally(nodes: Nodes) -> None:
 
 def test_signed_messages_are_recovered_and_a_torn_line_is_dropped(tmp_path: Path) -> None:
     path = tmp_path / "demos" / "round.signed"
-    kept = SignedMessageLog(path)
-    kept.add(Persist(1, Phase.NOTARIZE, b"\xaa" * 32, b"voted for"))
-    kept.add(Persist(2, Phase.DUMMY, bytes(32)))
+    log = SignedMessageLog(path)
+    log.add(Persist(1, Phase.NOTARIZE, b"\xaa" * 32, b"voted for"))
+    log.add(Persist(2, Phase.DUMMY, bytes(32)))
     with path.open("ab") as file:
         file.write(b"[3, 2")
     both = [Persist(1, Phase.NOTARIZE, b"\xaa" * 32), Persist(2, Phase.DUMMY, bytes(32))]
     assert SignedMessageLog(path).read().ballots == both
     assert [ballot.value for ballot in SignedMessageLog(path).read().ballots] == [b"voted for", b""]
-    kept.add(Persist(3, Phase.DUMMY, bytes(32)))
+    log.add(Persist(3, Phase.DUMMY, bytes(32)))
     assert SignedMessageLog(path).read().ballots == [*both, Persist(3, Phase.DUMMY, bytes(32))], "the torn line is gone"
     assert SignedMessageLog(None).read() == SignedMessages()
 

@@ -83,7 +83,7 @@ async def test_a_run_that_did_not_end_in_time_does_not_count_and_one_that_failed
         return {}, 1.0
 
     one = bench(Workers(first_only))
-    late, failing, _ = (one.examples[place]["text"] for place in one.held_out)
+    late, failing, _ = (one.examples[index]["text"] for index in one.held_out)
     merged = merge([Candidate(plain(0), b"[]", "n1")])
     assert await one.scores(merged, 2, soon(0.5)) == (SCALE // 2,)
 
@@ -95,9 +95,9 @@ async def test_demo_is_scored_by_its_marginal_contribution() -> None:
 
     merged = merge([Candidate(plain(number), b"[]", "n1") for number in range(9)])
     scores = await bench(Workers(knows)).scores(merged, 3, soon())
-    best = next(place for place, one in enumerate(merged) if one.demo == plain(0))
+    best = next(index for index, one in enumerate(merged) if one.demo == plain(0))
     assert scores[best] == SCALE
-    assert all(SCALE // 2 <= score < SCALE for place, score in enumerate(scores) if place != best)
+    assert all(SCALE // 2 <= score < SCALE for index, score in enumerate(scores) if index != best)
 
 
 async def test_validators_of_one_program_come_to_the_same_scores() -> None:
@@ -157,7 +157,7 @@ async def test_a_dspy_program_makes_its_own_demos_from_the_state_it_is_given() -
 
 
 class Deaf(Workers):
-    """Nobody acknowledges anything."""
+    """No peer acknowledges any message."""
 
     casts = 0
 
@@ -182,6 +182,6 @@ async def test_vote_sends_do_not_block_and_are_bounded_per_peer() -> None:
         await validator.send("other", Status(1))
         await mesh.other.wait()
     assert mesh.casts == MAX_IN_FLIGHT + 1
-    for saying in list(validator._send_tasks):
-        saying.cancel()
+    for send_task in list(validator._send_tasks):
+        send_task.cancel()
     await asyncio.gather(*validator._send_tasks, return_exceptions=True)

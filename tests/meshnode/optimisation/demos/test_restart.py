@@ -50,10 +50,10 @@ def signed_in(data_dir: Path) -> SignedMessages:
 
 def check_consistent(ballots: list[Persist]) -> None:
     """At most one value per iteration and phase, and never both a dummy and a finalization."""
-    by_place = {(ballot.iteration, ballot.phase): ballot.value_digest for ballot in ballots}
-    assert len(by_place) == len(ballots)
-    dummies = {iteration for iteration, phase in by_place if phase == Phase.DUMMY}
-    assert not dummies & {iteration for iteration, phase in by_place if phase == Phase.FINALIZE}
+    by_step = {(ballot.iteration, ballot.phase): ballot.value_digest for ballot in ballots}
+    assert len(by_step) == len(ballots)
+    dummies = {iteration for iteration, phase in by_step if phase == Phase.DUMMY}
+    assert not dummies & {iteration for iteration, phase in by_step if phase == Phase.FINALIZE}
 
 
 def launch(cluster: Cluster, number: int, *seeds: str, delay_s: float = 0.0) -> None:
@@ -74,12 +74,14 @@ def test_restarted_validator_reveals_the_scores_it_committed_to(cluster: Cluster
     )
     data = tmp_path / "data.jsonl"
     data.write_text("".join(json.dumps(example) + "\n" for example in examples(16)))
-    said = (tmp_path / "said").open("wb")
+    stderr = (tmp_path / "said").open("wb")
     command = [sys.executable, "-m", "meshnode", "demos", "select", "colour", str(data), "-k", "3", "--json"]
     command += ["--deadline", str(DEADLINE_S), "--node", first.http, "--out", str(tmp_path / "proof.json")]
     with (
-        said,
-        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=said, env=cluster.environment, cwd=ROOT) as choosing,
+        stderr,
+        subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=stderr, env=cluster.environment, cwd=ROOT
+        ) as selection,
     ):
         folder = cluster.folder / "n2" / "demos"
         wait_until(lambda: any(b'"reveal"' in path.read_bytes() for path in folder.glob("*.signed")), "its scores", 120)
@@ -88,12 +90,12 @@ def test_restarted_validator_reveals_the_scores_it_committed_to(cluster: Cluster
         before = signed_in(cluster.folder / "n2")
         launch(cluster, 2, first.seed)
         cluster.collect()
-        output, _ = choosing.communicate(timeout=DEADLINE_S + 30)
+        output, _ = selection.communicate(timeout=DEADLINE_S + 30)
     chosen = json.loads(output)
     assert (chosen["decided"], chosen["reason"]) == ("mesh", ""), (tmp_path / "said").read_text()
     proof = msgspec.json.decode((tmp_path / "proof.json").read_bytes(), type=Proof)
-    shown = {reveal.node_id: reveal for reveal in read(proof.value).reveals}
-    assert shown[second.ready["node_id"]] == before.reveal
+    reveals = {reveal.node_id: reveal for reveal in read(proof.value).reveals}
+    assert reveals[second.ready["node_id"]] == before.reveal
     after = signed_in(cluster.folder / "n2")
     assert (after.submission, after.reveal) == (before.submission, before.reveal)
     check_consistent(after.ballots)
@@ -110,7 +112,7 @@ class Mute(Validator):
 
 
 class Dying(Validator):
-    """Signs its first vote, tells the test, and never gets to send it."""
+    """Signs its first vote, notifies the test, and never gets to send it."""
 
     signed = asyncio.Event()
 
@@ -123,9 +125,9 @@ class Dying(Validator):
 
 async def test_validator_killed_between_signing_and_sending_reuses_its_vote(nodes: Nodes, tmp_path: Path) -> None:
     Dying.signed.clear()
-    one, _, mute, dying = await start(nodes, 4, tmp_path)
-    mute.demos.make, dying.demos.make = Mute, Dying
-    choosing = asyncio.get_running_loop().create_task(
+    one, _, silent, dying = await start(nodes, 4, tmp_path)
+    silent.demos.make, dying.demos.make = Mute, Dying
+    selection = asyncio.get_running_loop().create_task(
         one.demos.select("colour", examples(12), k=2, deadline_s=DEADLINE_S)
     )
     try:
@@ -136,13 +138,13 @@ async def test_validator_killed_between_signing_and_sending_reuses_its_vote(node
         assert before.ballots
         again = await nodes.start("n4", data_dir=tmp_path / "n4", app=load_app(APP), workers=1)
         assert again.node_id == dying.node_id
-        chosen = await choosing
+        chosen = await selection
     finally:
-        choosing.cancel()
+        selection.cancel()
     assert (chosen.decided, chosen.reason) == ("mesh", "")
     assert chosen.proof is not None
     signers = {signer for signer, _ in chosen.proof.certificate.signatures}
-    assert signers == set(chosen.proof.validators) - {mute.node_id}
+    assert signers == set(chosen.proof.validators) - {silent.node_id}
     await until(lambda: not list((tmp_path / "n4" / "demos").glob("*.task")), "the round to be over at n4")
     after = signed_in(tmp_path / "n4")
     assert after.ballots[: len(before.ballots)] == before.ballots
@@ -166,7 +168,7 @@ def test_interrupted_round_resumes_with_its_remaining_time(tmp_path: Path) -> No
     (left,) = RoundJournal(tmp_path).unfinished()
     assert (left.round_id, left.train) == (a_task(1).round_id, a_task(1).train)
     assert 0 < left.deadline_s <= 60
-    assert {path.stem for path in tmp_path.glob("*.task")} == {left.round_id, "users"}, "what is over is gone"
+    assert {path.stem for path in tmp_path.glob("*.task")} == {left.round_id, "users"}, "finished rounds are deleted"
     assert RoundJournal(None).unfinished() == []
 
 
@@ -174,12 +176,12 @@ def test_finalization_stores_its_certificate_and_the_old_format_is_readable(tmp_
     digest = bytes(range(32))
     answered = Certificate(1, Phase.NOTARIZE, digest, (("a", bytes(64)), ("b", bytes(64))))
     signed = [Persist(1, Phase.NOTARIZE, digest, b"value"), Persist(1, Phase.FINALIZE, digest, certificate=answered)]
-    kept = RoundJournal(tmp_path).signed_log("r1")
+    log = RoundJournal(tmp_path).signed_log("r1")
     for one in signed:
-        kept.add(one)
+        log.add(one)
     with (tmp_path / "r1.signed").open("ab") as file:
         file.write(b'["ballot",[2,3,"%s",""]]\n' % bytes(32).hex().encode())
-    found = kept.read().ballots
+    found = log.read().ballots
     assert found == [*signed, Persist(2, Phase.DUMMY, bytes(32))]
     assert [(one.value, one.certificate) for one in found] == [(b"value", None), (b"", answered), (b"", None)]
 
@@ -192,7 +194,7 @@ def test_old_round_files_are_pruned_and_active_ones_kept(tmp_path: Path) -> None
         if number != 1:
             journal.end(f"{number:032}")
     journal.begin(a_task(9999))
-    kept = {path.stem for path in tmp_path.glob("*.signed")}
-    assert len(kept) == RETAINED_ROUNDS + 1
-    assert a_task(1).round_id in kept
-    assert a_task(0).round_id not in kept
+    stored = {path.stem for path in tmp_path.glob("*.signed")}
+    assert len(stored) == RETAINED_ROUNDS + 1
+    assert a_task(1).round_id in stored
+    assert a_task(0).round_id not in stored

@@ -21,12 +21,12 @@ def test_all_are_shown_about_equally_often_within_the_runs_given(
     size = min(shown, candidates)
     parts = -(-candidates // size)
     assert parts <= len(plan) <= max(parts, runs)
-    assert all(example in held_out and len(set(places)) == size for example, places in plan)
-    often = Counter(place for _, places in plan for place in places)
-    assert set(often) == set(range(candidates))
+    assert all(example in held_out and len(set(indices)) == size for example, indices in plan)
+    counts = Counter(index for _, indices in plan for index in indices)
+    assert set(counts) == set(range(candidates))
     if candidates % size == 0:
-        assert len(set(often.values())) == 1, "with the same examples each"
-    assert max(often.values()) <= 2 * min(often.values()) + MAX_SEEN
+        assert len(set(counts.values())) == 1, "with the same examples each"
+    assert max(counts.values()) <= 2 * min(counts.values()) + MAX_SEEN
     assert max(Counter(example for example, _ in plan).values()) <= (MAX_SEEN + 1) * parts
 
 
@@ -34,7 +34,7 @@ def test_contexts_depend_only_on_the_seed() -> None:
     first = list(contexts(20, 4, range(30), 500, "round"))
     assert first == list(contexts(20, 4, range(30), 500, "round"))
     assert first != list(contexts(20, 4, range(30), 500, "another"))
-    assert len({places for _, places in first}) > 50, "ever other company"
+    assert len({indices for _, indices in first}) > 50, "the demo combinations vary"
 
 
 def test_empty_input_yields_no_runs() -> None:

@@ -32,5 +32,5 @@ def test_steps_that_do_not_fit_are_left_out_from_the_end_and_counted(sizes: list
 def test_oversized_candidates_are_dropped_from_a_submission() -> None:
     large = MAX_SUBMISSION_BYTES // 3
     candidates = [Candidate(b"x" * size, b"[]", "n") for size in (large, large, large, 10, large)]
-    kept = _within(candidates)
-    assert [len(one.demo) for one in kept] == [large, large, 10]
+    retained = _within(candidates)
+    assert [len(one.demo) for one in retained] == [large, large, 10]

@@ -69,15 +69,15 @@ def in_defaults(text: str, turns: list[str] = []) -> Any:  # noqa: B006 - it is 
 
 
 def in_containers() -> Callable[[str], Any]:
-    kept: Any = [deque(maxlen=3), OrderedDict(), Random(1), Ring(), bytearray(), {"a": {("t", 1): [set()]}}]
+    containers: Any = [deque(maxlen=3), OrderedDict(), Random(1), Ring(), bytearray(), {"a": {("t", 1): [set()]}}]
 
     def run(text: str) -> Any:
-        kept[0].append(text)
-        kept[1][text] = 1
-        kept[3].append(text)
-        kept[4].extend(text.encode())
-        kept[5]["a"]["t", 1][0].add(text)
-        return repr(kept[:2] + kept[3:]), kept[2].random()
+        containers[0].append(text)
+        containers[1][text] = 1
+        containers[3].append(text)
+        containers[4].extend(text.encode())
+        containers[5]["a"]["t", 1][0].add(text)
+        return repr(containers[:2] + containers[3:]), containers[2].random()
 
     return run
 
@@ -111,7 +111,7 @@ def test_mutations_do_not_leak_between_calls(whose: str) -> None:
     alone = [first("mine"), first("again")]
     second = built.fresh()
     assert [second("mine"), second("again")] == alone
-    assert alone[0] != alone[1], "within a call it keeps what it keeps"
+    assert alone[0] != alone[1], "state persists within a call"
 
 
 def test_immutable_and_uncopyable_values_are_shared() -> None:
@@ -143,7 +143,7 @@ def test_large_array_is_shared_and_writes_are_detected() -> None:
     one["index"][5, 0] = -1
     assert untouched(one["index"]) is None
     assert other["index"][5, 0] == 10
-    assert [name_of(way) for way, _, _ in differences(built.program, one, lambda *_: frozenset())] == ["['index']"]
+    assert [name_of(path) for path, _, _ in differences(built.program, one, lambda *_: frozenset())] == ["['index']"]
 
 
 def test_a_variant_shares_all_but_what_it_changes() -> None:
@@ -158,12 +158,12 @@ def test_a_variant_shares_all_but_what_it_changes() -> None:
     assert len(built.fresh()["chat"].tools) == 1
 
 
-def as_it_was_told(before: Any, now: Any) -> list[str]:
+def reported_paths(before: Any, now: Any) -> list[str]:
     """Apply the differences between two programs."""
     names = []
-    for way, was, is_now in list(differences(before, now, lambda *_: frozenset())):
-        names.append(name_of(way))
-        put(before, way, operation_for(was, is_now))
+    for path, was, is_now in list(differences(before, now, lambda *_: frozenset())):
+        names.append(name_of(path))
+        put(before, path, operation_for(was, is_now))
     return names
 
 
@@ -172,13 +172,13 @@ def test_differences_apply_to_another_copy() -> None:
     chat.draft = 1  # type: ignore[attr-defined]  # as programs do
     mine, theirs = Built(chat).fresh(), Built(chat).fresh()
     seen_by_others = mine.memory.turns
-    assert as_it_was_told(mine, theirs) == []
+    assert reported_paths(mine, theirs) == []
     theirs("hello")
     theirs.tools["more"] = 3
     del theirs.draft
-    assert as_it_was_told(mine, theirs) == ["memory._Memory__hidden['n']", "memory.turns", "tools", "draft"]
-    assert seen_by_others == ["hello"], "the very list went on"
-    assert as_it_was_told(mine, theirs) == []
+    assert reported_paths(mine, theirs) == ["memory._Memory__hidden['n']", "memory.turns", "tools", "draft"]
+    assert seen_by_others == ["hello"], "the list was extended in place"
+    assert reported_paths(mine, theirs) == []
 
 
 def test_identical_changes_to_two_values_are_both_reported() -> None:
@@ -187,16 +187,16 @@ def test_identical_changes_to_two_values_are_both_reported() -> None:
     now = {**before, "asked": 1, "answered": 1, "last": note, "best": note, "pair": (1, 3), "said": ["a", "b"]}
     now["twin"] = now["pair"]
     before["heard"], now["heard"] = before["said"], now["said"]
-    told_of = as_it_was_told(before, now)
-    assert told_of == ["['asked']", "['answered']", "['last']", "['best']", "['pair']", "['twin']", "['said']"]
+    reported = reported_paths(before, now)
+    assert reported == ["['asked']", "['answered']", "['last']", "['best']", "['pair']", "['twin']", "['said']"]
     assert before == now
-    assert before["heard"] == ["a", "b"], "one list, which went on once"
+    assert before["heard"] == ["a", "b"], "the shared list was extended once"
 
 
 def test_closure_changes_are_reported() -> None:
     mine, theirs = Built(in_closures()).fresh(), Built(in_closures()).fresh()
     theirs("x")
-    assert as_it_was_told(mine, theirs) == ["number", "remember.turns"]
+    assert reported_paths(mine, theirs) == ["number", "remember.turns"]
     assert mine("y") == theirs("y")
 
 
@@ -211,7 +211,7 @@ def test_tables_are_copied_and_aliasing_is_preserved() -> None:
     one["records"][1].tags.append("b")
     assert built.fresh()["rows"][0] == {"text": "0", "tags": ["a"]}
     assert built.fresh()["records"][1].tags == []
-    changed = [name_of(way) for way, _, _ in differences(built, one, lambda *_: frozenset())]
+    changed = [name_of(path) for path, _, _ in differences(built, one, lambda *_: frozenset())]
     assert changed == ["['rows'][0]['tags']", "['records'][1].tags"]
 
 

@@ -77,20 +77,20 @@ async def mesh() -> AsyncIterator[tuple[WorkerPool, Wire]]:
             yield pool, wire
 
 
-def asked_by(caller: str, tool: str, **args: Any) -> Task:
+def task_from(caller: str, tool: str, **args: Any) -> Task:
     return msgspec.structs.replace(task("uses_tools", tool=tool, args=args), caller=caller)
 
 
 async def test_program_uses_the_callers_tools(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
-    assert answer(await pool.run(asked_by("owner", "shout", text="hi", times=2))) == shout("hi", 2)
+    assert answer(await pool.run(task_from("owner", "shout", text="hi", times=2))) == shout("hi", 2)
     assert wire.passed == ["worker>owner shout"]
 
 
 async def test_caller_may_be_discovered_during_the_run(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
     wire.strangers.add("owner")
-    running = asyncio.create_task(pool.run(asked_by("owner", "shout", text="hi")))
+    running = asyncio.create_task(pool.run(task_from("owner", "shout", text="hi")))
     await wire.refused.wait()
     for name in ("another", "owner"):
         wire.strangers.discard(name)
@@ -104,7 +104,7 @@ async def test_undiscovered_caller_is_unreachable(
     monkeypatch.setattr(tool_calls, "DISCOVERY_TIMEOUT_S", 0.01)
     pool, wire = mesh
     wire.strangers.add("owner")
-    error = (await pool.run(asked_by("owner", "shout", text="hi"))).error
+    error = (await pool.run(task_from("owner", "shout", text="hi"))).error
     assert error is not None
     assert (error.type, error.message) == (Unreachable.__name__, "no member is named 'owner'")
 
@@ -112,7 +112,7 @@ async def test_undiscovered_caller_is_unreachable(
 async def test_local_run_uses_local_tools(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
     for caller in ("", "worker"):
-        error = (await pool.run(asked_by(caller, "shout", text="hi"))).error
+        error = (await pool.run(task_from(caller, "shout", text="hi"))).error
         assert error is not None
         assert (error.type, error.message) == (UnknownMethod.__name__, "no tool 'shout'; available: none")
     assert wire.passed == []
@@ -125,15 +125,15 @@ async def test_tool_errors_reach_the_program(mesh: tuple[WorkerPool, Wire]) -> N
         ({"text": "bad"}, RemoteError, "not that"),
     ]
     for args, kind, message in cases:
-        error = (await pool.run(asked_by("owner", "shout", **args))).error
+        error = (await pool.run(task_from("owner", "shout", **args))).error
         assert error is not None
         assert (error.type, error.message) == (kind.__name__, message)
 
 
 async def test_call_depth_propagates_to_the_owner(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
-    deep = msgspec.structs.replace(asked_by("owner", "how_deep"), depth=MAX_TOOL_DEPTH - 1)
-    assert [answer(await pool.run(task)) for task in (asked_by("owner", "how_deep"), deep)] == [1, MAX_TOOL_DEPTH]
+    deep = msgspec.structs.replace(task_from("owner", "how_deep"), depth=MAX_TOOL_DEPTH - 1)
+    assert [answer(await pool.run(task)) for task in (task_from("owner", "how_deep"), deep)] == [1, MAX_TOOL_DEPTH]
     error = (await pool.run(msgspec.structs.replace(deep, depth=MAX_TOOL_DEPTH))).error
     assert error is not None
     assert error.message == "tool 'how_deep': tool calls may nest at most 8 deep; check for recursion"

@@ -53,12 +53,12 @@ async def client(server: HttpServer) -> AsyncIterator[httpx.AsyncClient]:
 @pytest.mark.parametrize("path", FORMS)
 async def test_request_passes_through_unchanged(client: httpx.AsyncClient, models: StandIn, path: str) -> None:
     body = b'{ "model": "small", "never_heard_of": [1, {"x": null}], "stream": false }'
-    told = {"anthropic-version": "2023-06-01", "openai-organization": "org-1", "cookie": "a=b"}
-    answer = await client.post(path, content=body, headers=told)
-    assert answer.json() == {"said": "hello"}
-    assert answer.headers["x-request-id"] == "7"
-    assert answer.headers["x-meshnode-endpoint"] == "a %C3%BC%0A/small"
-    assert "set-cookie" not in answer.headers
+    headers = {"anthropic-version": "2023-06-01", "openai-organization": "org-1", "cookie": "a=b"}
+    response = await client.post(path, content=body, headers=headers)
+    assert response.json() == {"said": "hello"}
+    assert response.headers["x-request-id"] == "7"
+    assert response.headers["x-meshnode-endpoint"] == "a %C3%BC%0A/small"
+    assert "set-cookie" not in response.headers
     (call,) = models.calls
     assert (call.body, call.stream, call.headers) == (body, False, {"anthropic-version": "2023-06-01"})
 
@@ -82,13 +82,13 @@ async def test_gateway_requires_the_model_key(
 ) -> None:
     async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
         assert (await client.get("/v1/models", headers=headers)).status_code == status
-        answer = await client.post("/v1/chat/completions", json=CHAT, headers=headers)
-        assert answer.status_code == status
+        response = await client.post("/v1/chat/completions", json=CHAT, headers=headers)
+        assert response.status_code == status
         assert len(models.calls) == (status == 200)
         if status == 401:
-            assert answer.json()["error"]["code"] == "invalid_api_key"
-            assert "meshnode models env" in answer.json()["error"]["message"]
-            assert not any(secret in answer.text for secret in (KEY[:-1], TOKEN))
+            assert response.json()["error"]["code"] == "invalid_api_key"
+            assert "meshnode models env" in response.json()["error"]["message"]
+            assert not any(secret in response.text for secret in (KEY[:-1], TOKEN))
         # The model key grants no other access.
         assert (await client.post("/leave", headers=headers)).status_code == (202 if TOKEN in str(headers) else 401)
 
@@ -96,17 +96,17 @@ async def test_gateway_requires_the_model_key(
 @pytest.mark.parametrize("said", ["usr=alice", "alice", "user=alice&rnu=x", "&".join(f"user=a{n}" for n in range(9))])
 async def test_invalid_key_suffix_is_rejected(server: HttpServer, models: StandIn, said: str) -> None:
     async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
-        asked = {"json": CHAT, "headers": {"x-api-key": f"{KEY}/{said}"}}
-        answer = await client.post("/v1/chat/completions", **asked)
-        assert (answer.status_code, models.calls) == (401, [])
-        assert "/user=NAME" in answer.json()["error"]["message"]
+        request = {"json": CHAT, "headers": {"x-api-key": f"{KEY}/{said}"}}
+        response = await client.post("/v1/chat/completions", **request)
+        assert (response.status_code, models.calls) == (401, [])
+        assert "/user=NAME" in response.json()["error"]["message"]
 
 
 async def test_missing_v1_prefix_gets_a_hint(server: HttpServer, models: StandIn) -> None:
     async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
-        answer = await client.post("/chat/completions", json=CHAT, headers={"x-api-key": KEY})
-        assert (answer.status_code, models.calls) == (404, [])
-        assert f"under /v1: http://{server.address}/v1" in answer.text
+        response = await client.post("/chat/completions", json=CHAT, headers={"x-api-key": KEY})
+        assert (response.status_code, models.calls) == (404, [])
+        assert f"under /v1: http://{server.address}/v1" in response.text
 
 
 async def test_list_and_get_models(client: httpx.AsyncClient) -> None:
@@ -132,10 +132,10 @@ async def test_list_and_get_models(client: httpx.AsyncClient) -> None:
     ],
 )
 async def test_malformed_request_returns_400(client: httpx.AsyncClient, body: bytes, told: str) -> None:
-    answer = await client.post("chat/completions", content=body)
-    assert answer.status_code == 400
-    assert told in answer.json()["error"]["message"]
-    assert answer.json()["error"]["type"] == "invalid_request_error"
+    response = await client.post("chat/completions", content=body)
+    assert response.status_code == 400
+    assert told in response.json()["error"]["message"]
+    assert response.json()["error"]["type"] == "invalid_request_error"
     other = await client.post("messages", content=body)
     assert other.json()["type"] == "error"
     assert other.json()["error"]["type"] == "invalid_request_error"
@@ -145,8 +145,8 @@ async def test_oversized_body_returns_413(
     client: httpx.AsyncClient, models: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(app, "MAX_BODY", 1_000_000)
-    answer = await client.post("chat/completions", content=json.dumps({**CHAT, "x": "x" * 3_000_000}))
-    assert (answer.status_code, answer.json()["error"]["code"]) == (413, "too_large")
+    response = await client.post("chat/completions", content=json.dumps({**CHAT, "x": "x" * 3_000_000}))
+    assert (response.status_code, response.json()["error"]["code"]) == (413, "too_large")
     other = await client.post("messages", content=json.dumps({**CHAT, "x": "x" * 3_000_000}))
     assert other.json()["error"]["type"] == "request_too_large"
     assert not models.calls
@@ -176,11 +176,11 @@ async def test_errors_use_the_vendor_format(
         raise error
 
     models.answer = fail
-    answer = await client.post("chat/completions", json=CHAT)
-    assert (answer.status_code, answer.json()["error"]["type"]) == (status, openai)
-    assert answer.headers.get("x-should-retry") == retry  # the mesh has already retried
-    assert (str(error) in answer.text) == (status != 500)  # internal errors are only logged
-    assert answer.headers.get("retry-after") == ("2" if status == 429 else None)
+    response = await client.post("chat/completions", json=CHAT)
+    assert (response.status_code, response.json()["error"]["type"]) == (status, openai)
+    assert response.headers.get("x-should-retry") == retry  # the mesh has already retried
+    assert (str(error) in response.text) == (status != 500)  # internal errors are only logged
+    assert response.headers.get("retry-after") == ("2" if status == 429 else None)
     assert (await client.post("messages", json=CHAT)).json()["error"]["type"] == anthropic
 
 
@@ -189,41 +189,41 @@ async def test_upstream_error_is_relayed_with_retries_disabled(client: httpx.Asy
         return Answer(503, b'{"error":{"message":"loading"}}', headers={"retry-after": "3"})
 
     models.answer = fail
-    answer = await client.post("chat/completions", json=CHAT)
-    assert (answer.status_code, answer.json()) == (503, {"error": {"message": "loading"}})
-    assert (answer.headers["retry-after"], answer.headers["x-should-retry"]) == ("3", "false")
+    response = await client.post("chat/completions", json=CHAT)
+    assert (response.status_code, response.json()) == (503, {"error": {"message": "loading"}})
+    assert (response.headers["retry-after"], response.headers["x-should-retry"]) == ("3", "false")
 
 
 async def test_buffered_response_is_converted_to_a_stream(client: httpx.AsyncClient, models: StandIn) -> None:
-    whole = {"id": "1", "choices": [{"index": 0, "finish_reason": "stop", "message": {"content": "hello"}}]}
+    completion = {"id": "1", "choices": [{"index": 0, "finish_reason": "stop", "message": {"content": "hello"}}]}
 
-    async def answer_whole(call: Call) -> Answer:
-        return Answer(200, json.dumps(whole).encode())
+    async def respond_without_streaming(call: Call) -> Answer:
+        return Answer(200, json.dumps(completion).encode())
 
-    models.answer = answer_whole
-    answer = await client.post("chat/completions", json={**CHAT, "stream": True})
-    assert answer.headers["content-type"].startswith("text/event-stream")
-    event, done = answer.text.strip().split("\n\n")
+    models.answer = respond_without_streaming
+    response = await client.post("chat/completions", json={**CHAT, "stream": True})
+    assert response.headers["content-type"].startswith("text/event-stream")
+    event, done = response.text.strip().split("\n\n")
     assert json.loads(event.removeprefix("data: "))["choices"][0]["delta"] == {"content": "hello"}
     assert done == "data: [DONE]"
-    refused = await client.post("messages", json={**CHAT, "stream": True})
-    assert "does not stream" in refused.json()["error"]["message"]
+    rejected = await client.post("messages", json={**CHAT, "stream": True})
+    assert "does not stream" in rejected.json()["error"]["message"]
 
 
 async def test_joining_node_returns_503(models: StandIn) -> None:
     app = build(StandInNode(), token=TOKEN, gateway=ModelGateway(models, GatewayKeys(KEY), is_open=lambda: False))
     transport = httpx.ASGITransport(app)
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost", verify=False) as client:
-        answer = await client.post("/v1/messages", json=CHAT, headers={"x-api-key": KEY})
-    assert (answer.status_code, answer.json()["error"]["type"]) == (503, "overloaded_error")
-    assert answer.headers["retry-after"] == "1"
+        response = await client.post("/v1/messages", json=CHAT, headers={"x-api-key": KEY})
+    assert (response.status_code, response.json()["error"]["type"]) == (503, "overloaded_error")
+    assert response.headers["retry-after"] == "1"
     assert not models.calls
 
 
 async def test_unknown_path_lists_the_supported_ones(client: httpx.AsyncClient) -> None:
-    answer = await client.post("audio/speech", json=CHAT)
-    assert answer.status_code == 404
-    assert "/v1/chat/completions" in answer.json()["error"]["message"]
+    response = await client.post("audio/speech", json=CHAT)
+    assert response.status_code == 404
+    assert "/v1/chat/completions" in response.json()["error"]["message"]
     assert (await client.get("chat/completions")).status_code == 405
     assert (await client.post("models")).status_code == 405
 
@@ -235,9 +235,9 @@ async def test_stream_is_relayed_and_ends_with_its_error(client: httpx.AsyncClie
         return Answer(200, chunks=pieces)
 
     models.answer = stream
-    answer = await client.post("chat/completions", json={**CHAT, "stream": True})
-    assert answer.headers["content-type"].startswith("text/event-stream")
-    first, _, last = answer.text.strip().split("\n\n")
+    response = await client.post("chat/completions", json={**CHAT, "stream": True})
+    assert response.headers["content-type"].startswith("text/event-stream")
+    first, _, last = response.text.strip().split("\n\n")
     assert first == 'data: {"a": 1}'
     assert json.loads(last.removeprefix("data: "))["error"]["message"] == "the server broke off"
     assert pieces.closed.is_set()
@@ -259,8 +259,8 @@ async def test_disconnect_closes_the_stream(client: httpx.AsyncClient, models: S
         return Answer(200, chunks=pieces)
 
     models.answer = stream
-    async with client.stream("POST", "chat/completions", json={**CHAT, "stream": True}) as answer:
-        async for line in answer.aiter_lines():
+    async with client.stream("POST", "chat/completions", json={**CHAT, "stream": True}) as response:
+        async for line in response.aiter_lines():
             assert line == "data: 1"
             break
     await asyncio.wait_for(pieces.closed.wait(), PATIENCE_S)
@@ -292,27 +292,31 @@ async def test_shutdown_returns_503_to_waiting_clients(
     call = asyncio.create_task(client.post("messages", json=CHAT))
     await asyncio.wait_for(models.asked.wait(), PATIENCE_S)
     await server.close()
-    answer = await call
-    assert (answer.status_code, answer.json()["error"]["type"]) == (503, "overloaded_error")
+    response = await call
+    assert (response.status_code, response.json()["error"]["type"]) == (503, "overloaded_error")
 
 
 async def test_cors_allows_only_configured_origins(client: httpx.AsyncClient, models: StandIn) -> None:
-    asks = {"access-control-request-method": "POST", "access-control-request-headers": "authorization,content-type"}
+    preflight_headers = {
+        "access-control-request-method": "POST",
+        "access-control-request-headers": "authorization,content-type",
+    }
     foreign = {"origin": "http://evil.example", "sec-fetch-site": "cross-site", "sec-fetch-mode": "cors"}
-    refused = await client.post("chat/completions", json=CHAT, headers=foreign)
-    assert refused.status_code == 403
-    assert "--model-origin http://evil.example" in refused.json()["error"]["message"]
+    rejected = await client.post("chat/completions", json=CHAT, headers=foreign)
+    assert rejected.status_code == 403
+    assert "--model-origin http://evil.example" in rejected.json()["error"]["message"]
     assert (
-        "access-control-allow-origin" not in (await client.options("chat/completions", headers=foreign | asks)).headers
+        "access-control-allow-origin"
+        not in (await client.options("chat/completions", headers=foreign | preflight_headers)).headers
     )
     assert not models.calls
 
     page = {**foreign, "origin": PAGE}
-    allowed = await client.options("chat/completions", headers=page | asks)
+    allowed = await client.options("chat/completions", headers=page | preflight_headers)
     assert allowed.status_code == 204
     assert allowed.headers["access-control-allow-headers"] == "authorization,content-type"
-    answer = await client.post("chat/completions", json=CHAT, headers=page)
-    assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (200, PAGE)
+    response = await client.post("chat/completions", json=CHAT, headers=page)
+    assert (response.status_code, response.headers["access-control-allow-origin"]) == (200, PAGE)
     without = await client.post("chat/completions", json=CHAT, headers=page | {"authorization": ""})
     assert (without.status_code, without.headers["access-control-allow-origin"]) == (401, PAGE)
     # The origin is not allowed outside /v1.

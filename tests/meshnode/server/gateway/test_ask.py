@@ -36,12 +36,12 @@ async def test_upstream_error_names_the_endpoint(
     meshnode: CommandLine, served: Served, status: int, body: dict[str, object] | bytes, told: str
 ) -> None:
     served.server.answer_by(whole(status, body))
-    refused = await meshnode.run("ask", "small", "Hi")
-    assert refused.error.startswith(f"{served.mesh._node.name}/small: {told}")
+    rejected = await meshnode.run("ask", "small", "Hi")
+    assert rejected.error.startswith(f"{served.mesh._node.name}/small: {told}")
     if status == 404:
         with pytest.raises(UnknownMethod) as raised:
             await asyncio.to_thread(served.mesh.models.chat, "small", "Hi")
-        assert str(raised.value) == refused.error
+        assert str(raised.value) == rejected.error
 
 
 async def test_error_after_partial_output_starts_on_a_new_line(meshnode: CommandLine, served: Served) -> None:
@@ -54,8 +54,8 @@ async def test_error_after_partial_output_starts_on_a_new_line(meshnode: Command
         stderr=asyncio.subprocess.STDOUT,
     )
     out, _ = await process.communicate()
-    answer, error = out.decode().splitlines()
-    assert answer == "Hel"
+    output, error = out.decode().splitlines()
+    assert output == "Hel"
     assert error.startswith(f"error: {served.mesh._node.name}/small: ")
 
 
@@ -66,9 +66,9 @@ async def test_reports_wait_reason_and_retry_time(
     dispatcher, is_reported = node.models._dispatcher, threading.Event()
     pause = dispatcher.waits.pause
 
-    async def pause_until_reported(model: str, why: str, _: float) -> None:
+    async def pause_until_reported(model: str, reason: str, _: float) -> None:
         while not is_reported.is_set():  # otherwise the request could fail before the command has polled
-            await pause(model, why, 0.05)
+            await pause(model, reason, 0.05)
 
     monkeypatch.setattr(dispatcher, "retry_policy", ModelRetryPolicy(total_s=4))
     monkeypatch.setattr(dispatcher.waits, "pause", pause_until_reported)

@@ -82,9 +82,9 @@ def test_truncated_openai_stream_raises(
 ) -> None:
     if end is None:
 
-        async def stall(asked: object, write: object) -> None:
-            await events(chunk("Hel"), end=b"1\r\n:\r\n")(asked, write)  # type: ignore[arg-type]
-            await silence(asked, write)  # type: ignore[arg-type]
+        async def stall(request: object, write: object) -> None:
+            await events(chunk("Hel"), end=b"1\r\n:\r\n")(request, write)  # type: ignore[arg-type]
+            await silence(request, write)  # type: ignore[arg-type]
 
         server.server.answer_by(stall)
     else:
@@ -109,11 +109,11 @@ def test_truncated_anthropic_stream_raises(server: Served, of_anthropic: anthrop
 def test_upstream_key_is_never_leaked(
     server: Served, of_openai: openai.OpenAI, caplog: pytest.LogCaptureFixture
 ) -> None:
-    refusal = {"error": {"message": f"Incorrect API key provided: {SECRET}", "code": "invalid_api_key"}}
-    server.server.answer_by(whole(401, refusal))
-    with pytest.raises(openai.InternalServerError, match="rejected the node's API key") as refused:
+    error_body = {"error": {"message": f"Incorrect API key provided: {SECRET}", "code": "invalid_api_key"}}
+    server.server.answer_by(whole(401, error_body))
+    with pytest.raises(openai.InternalServerError, match="rejected the node's API key") as raised:
         of_openai.chat.completions.create(model="small", messages=MESSAGES)
-    assert SECRET not in str(refused.value.body)
+    assert SECRET not in str(raised.value.body)
     spans = server.mesh._node.spans
     assert spans is not None
     assert SECRET not in str(vars(spans)) + caplog.text

@@ -32,9 +32,9 @@ def of_anthropic(served: Served) -> Iterator[anthropic.Anthropic]:
 
 
 def test_openai_chats(of_openai: openai.OpenAI, served: Served) -> None:
-    answer = of_openai.chat.completions.create(model="small", messages=MESSAGES, extra_body={"never_heard_of": 1})
-    assert answer.choices[0].message.content == TEXT
-    assert answer.usage.total_tokens == 11
+    response = of_openai.chat.completions.create(model="small", messages=MESSAGES, extra_body={"never_heard_of": 1})
+    assert response.choices[0].message.content == TEXT
+    assert response.usage.total_tokens == 11
     assert served.server.asked[-1].json == {"model": "org/tiny", "messages": MESSAGES, "never_heard_of": 1}
     assert served.reach.key not in str(served.server.asked[-1].headers)
 
@@ -59,8 +59,8 @@ def test_openai_embeddings_responses_and_model_list(of_openai: openai.OpenAI) ->
 
 
 def test_anthropic_chats_streams_and_lists_models(of_anthropic: anthropic.Anthropic) -> None:
-    answer = of_anthropic.messages.create(model="small", messages=MESSAGES, max_tokens=9)
-    assert (answer.content[0].text, answer.usage.output_tokens) == (TEXT, 2)
+    response = of_anthropic.messages.create(model="small", messages=MESSAGES, max_tokens=9)
+    assert (response.content[0].text, response.usage.output_tokens) == (TEXT, 2)
     with of_anthropic.messages.stream(model="small", messages=MESSAGES, max_tokens=9) as stream:
         assert list(stream.text_stream) == list(WORDS)
     assert [model.id for model in of_anthropic.models.list()][-1:] == ["small"]
@@ -74,8 +74,8 @@ def test_clients_raise_their_native_errors(
     assert unknown.value.code == "model_not_found"
     with pytest.raises(anthropic.NotFoundError, match="did you mean 'small'"):
         of_anthropic.messages.create(model="smal", messages=MESSAGES, max_tokens=9)
-    for client, refused in ((of_openai, openai.AuthenticationError), (of_anthropic, anthropic.AuthenticationError)):
-        with pytest.raises(refused, match="meshnode models env"):
+    for client, error_type in ((of_openai, openai.AuthenticationError), (of_anthropic, anthropic.AuthenticationError)):
+        with pytest.raises(error_type, match="meshnode models env"):
             client.with_options(api_key="wrong").models.list()
 
 

@@ -31,8 +31,8 @@ def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def variables_of(lines: str) -> dict[str, str]:
     """Run shell lines and return the resulting environment."""
-    told = subprocess.run(["sh", "-c", f"{lines}\nenv"], capture_output=True, text=True, check=True, env={}).stdout
-    return dict(line.split("=", 1) for line in told.splitlines())
+    output = subprocess.run(["sh", "-c", f"{lines}\nenv"], capture_output=True, text=True, check=True, env={}).stdout
+    return dict(line.split("=", 1) for line in output.splitlines())
 
 
 async def test_models_are_listed_with_statistics(meshnode: CommandLine, served: Served) -> None:
@@ -65,8 +65,8 @@ async def test_ask_reports_errors(meshnode: CommandLine, served: Served) -> None
     unknown = await meshnode.run("ask", "smal", "Hi")
     assert (unknown.code, unknown.out) == (1, "")
     assert "did you mean 'small'?" in unknown.error
-    answer = await meshnode.run("ask", "small", "Hi", "--json", "--system", "Be brief.", "--temperature", "0")
-    assert answer.json["answer"] == TEXT
+    result = await meshnode.run("ask", "small", "Hi", "--json", "--system", "Be brief.", "--temperature", "0")
+    assert result.json["answer"] == TEXT
     assert served.server.asked[-1].json["messages"][0] == {"role": "system", "content": "Be brief."}
     served.server.answer_by(events(chunk("Hel"), end=b""))  # it breaks off
     broken = await meshnode.run("ask", "small", "Hi")
@@ -81,16 +81,16 @@ async def test_doctor_probes_each_model_with_one_token(meshnode: CommandLine, se
 
     assert (await found())["ok"]
     assert served.server.asked[-1].json["max_tokens"] == 1
-    said = {"error": {"message": "Incorrect API key provided: sk-real-key", "code": "invalid_api_key"}}
-    served.server.answer_by(whole(401, said))
-    refused = await found()
-    assert not refused["ok"]
-    assert "key_file" in str(refused["advice"])
-    assert "sk-real" not in json.dumps(refused)
+    error_body = {"error": {"message": "Incorrect API key provided: sk-real-key", "code": "invalid_api_key"}}
+    served.server.answer_by(whole(401, error_body))
+    rejected = await found()
+    assert not rejected["ok"]
+    assert "key_file" in str(rejected["advice"])
+    assert "sk-real" not in json.dumps(rejected)
 
-    async def refuse(asked: RecordedRequest, write: Write) -> None:
-        message = "no embeddings here" if asked.path.endswith("/embeddings") else "no GPU"
-        await whole(400, {"error": {"message": message}})(asked, write)
+    async def refuse(request: RecordedRequest, write: Write) -> None:
+        message = "no embeddings here" if request.path.endswith("/embeddings") else "no GPU"
+        await whole(400, {"error": {"message": message}})(request, write)
 
     served.server.answer_by(refuse)
     assert "no GPU" in json.dumps(await found())

@@ -23,8 +23,8 @@ from tests.waiting import until
 async def test_set_list_and_remove_a_limit(meshnode: CommandLine, served: Served) -> None:
     done = await meshnode.run("models", "limit", "small", "--requests-per-minute", "500", "--budget", "50/day")
     assert "from now on: 500 requests a minute, 50.00 USD a day" in done.err + done.out
-    refused = await meshnode.run("ask", "small", "Hi")
-    assert "the price of small is unknown" in refused.error
+    rejected = await meshnode.run("ask", "small", "Hi")
+    assert "the price of small is unknown" in rejected.error
     assert "500 requests a minute, 50.00 USD a day" in (await meshnode.run("models", "limit")).out
     await meshnode.run("models", "limit", "small", "--end")
     assert "no node offers a model 'smal'" in (await meshnode.run("models", "limit", "smal", "--budget", "5")).err
@@ -46,18 +46,18 @@ async def test_removing_a_limit_restores_the_configured_budget(tmp_path: Path, m
     m = '[models.m]\nbase = "http://127.0.0.1:9/v1"\nprice_input = 1\nprice_output = 2\n'
     file.write_text(f"{m}budget_usd = 5\n")
 
-    async def told(*arguments: str) -> str:
+    async def output_of(*arguments: str) -> str:
         return (await command_line.run("models", *arguments)).err.strip()
 
     async with Node(Config(port=0, models_file=file)) as node:
         await until(lambda: node.models.limits.ledger.rules("model m") == Rules(money=5 * NANO))
         with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
-            limited = await told("limit", "m", "--requests-per-minute", "500", "--budget", "9")
+            limited = await output_of("limit", "m", "--requests-per-minute", "500", "--budget", "9")
             assert limited == "from now on: 500 requests a minute, 9.00 USD"
-            assert await told("limit", "m", "--end") == "from now on: 5.00 USD, as it is configured"
+            assert await output_of("limit", "m", "--end") == "from now on: 5.00 USD, as it is configured"
             assert "5.00 USD" in (await command_line.run("models", "limit")).out
             file.write_text(m)
-            assert await told("reload") == "changed: m"
+            assert await output_of("reload") == "changed: m"
             await until(lambda: node.models.limits.ledger.rules("model m") is None)
 
 
@@ -101,8 +101,8 @@ async def test_unknown_field_is_rejected(served: Served) -> None:
     async with httpx.AsyncClient(
         base_url=f"http://{node.ready['http']}", headers={"authorization": f"Bearer {node.token}"}, timeout=60
     ) as client:
-        refused = await client.post("/models/limits", json={"model": "small", "tokens": 500, "request": 3})
-        assert (refused.status_code, "did you mean 'requests'?" in refused.text) == (400, True)
+        rejected = await client.post("/models/limits", json={"model": "small", "tokens": 500, "request": 3})
+        assert (rejected.status_code, "did you mean 'requests'?" in rejected.text) == (400, True)
         set_up = await client.post("/models/limits", json={"model": "small", "requests_per_minute": 500})
         assert set_up.json()["requests_per_minute"] == 500
         await client.post("/models/limits", json={"model": "small", "end": True})

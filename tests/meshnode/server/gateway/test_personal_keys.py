@@ -75,10 +75,10 @@ async def test_a_key_works_on_a_non_voter_and_fixes_user_and_models(team: Team) 
     spent = (await team.send(a, "/models/spent?by=user")).json()
     assert [(row["user"], row["calls"]) for row in spent] == [("alice", 3)]
     assert [model["id"] for model in (await team.send(b, "/v1/models", key=key)).json()["data"]] == ["m"]
-    refused = await team.send(b, "/v1/messages", {**CHAT, "model": "other"}, key)
-    assert (refused.status_code, refused.json()["error"]["type"]) == (403, "permission_error")
-    refused = await team.send(b, "/v1/chat/completions", {**CHAT, "models": ["other"]}, key)
-    assert (refused.status_code, "fallback list `models`" in refused.text) == (403, True)
+    rejected = await team.send(b, "/v1/messages", {**CHAT, "model": "other"}, key)
+    assert (rejected.status_code, rejected.json()["error"]["type"]) == (403, "permission_error")
+    rejected = await team.send(b, "/v1/chat/completions", {**CHAT, "models": ["other"]}, key)
+    assert (rejected.status_code, "fallback list `models`" in rejected.text) == (403, True)
 
     await team.send(a, "/models/keys/revoke", {"name": "alice"})
     await until(lambda: not has_key(b, "alice"), "the revocation")
@@ -151,7 +151,7 @@ async def test_a_limit_must_spell_the_name_as_its_key_does(team: Team) -> None:
 async def test_the_shared_key_changes_without_a_restart(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_key, "REREAD_INTERVAL_S", 0)
     node = await team.node()
-    assert [await team.status(node, SHARED + rest) for rest in ("", "/user=alice", "x")] == [200, 200, 401]
+    assert [await team.status(node, SHARED + suffix) for suffix in ("", "/user=alice", "x")] == [200, 200, 401]
     rotated = (await team.send(node, "/models/keys/shared", {"op": "rotate"})).json()["key"]
     team.key_file.write_text("too short")
     assert (await team.status(node, rotated), await team.status(node, SHARED)) == (200, 401)

@@ -25,7 +25,7 @@ async def test_example_program_and_metric_use_mesh_models(tmp_path: Path, monkey
         async with Node(config) as node:
             result = await node.evaluate("module_of", dev, metric="semantic:tiny")
             assert [row.error for row in result.results] == [None, None]
-            assert server.statistics.answered == 4, "an answer and its embedding for each"
-            (told,) = node.health()["model"]["models"]
-            assert (told["model"], told["answered"]) == ("tiny", 4)
-            assert told["prompt_tokens"] > 0
+            assert server.statistics.answered == 4, "one completion and one embedding per example"
+            (model_status,) = node.health()["model"]["models"]
+            assert (model_status["model"], model_status["answered"]) == ("tiny", 4)
+            assert model_status["prompt_tokens"] > 0

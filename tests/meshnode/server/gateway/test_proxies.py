@@ -18,16 +18,16 @@ def behind_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_clients_bypass_the_proxy(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    def ask() -> str | None:
+    def send() -> str | None:
         with openai.OpenAI(base_url=served.reach.base, api_key=served.reach.key, max_retries=0) as client:
             question = [{"role": "user", "content": "Say hello."}]
             return client.chat.completions.create(model="small", messages=question).choices[0].message.content
 
     with pytest.raises(openai.APIConnectionError):
-        ask()
+        send()
     for name, value in served.reach.environment.items():
         monkeypatch.setenv(name, value)
-    assert ask() == TEXT
+    assert send() == TEXT
 
 
 def test_existing_no_proxy_entries_are_preserved(monkeypatch: pytest.MonkeyPatch) -> None:

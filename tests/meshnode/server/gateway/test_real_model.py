@@ -29,9 +29,9 @@ SHORT = {"max_tokens": 12, "temperature": 0.0}
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """Start the model server and yield its endpoint settings."""
-    if why := llama.missing():
-        assert not (os.environ.get("CI") and _hub_answers()), f"in CI the real model is a must: {why}"
-        pytest.skip(why)
+    if reason := llama.missing():
+        assert not (os.environ.get("CI") and _hub_is_reachable()), f"in CI the real model is a must: {reason}"
+        pytest.skip(reason)
     key = tmp_path_factory.mktemp("keys") / "key"
     key.write_text(KEY)
     server = subprocess.Popen(
@@ -50,10 +50,10 @@ def mesh(served: dict[str, str]) -> Iterator[BlockingMesh]:
     """A node whose peer offers the model."""
     with (
         BlockingMesh(Config(port=0, http=False, models={"small": served})) as offering,
-        BlockingMesh(Config(port=0, seeds=[offering._node.ready["gossip"]])) as asking,
+        BlockingMesh(Config(port=0, seeds=[offering._node.ready["gossip"]])) as client_mesh,
     ):
-        wait_until(lambda: asking._node.models.offers(), "an offer")
-        yield asking
+        wait_until(lambda: client_mesh._node.models.offers(), "an offer")
+        yield client_mesh
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def reach(mesh: BlockingMesh) -> GatewayAddress:
 
 def test_openais_client_chats_and_embeds(reach: GatewayAddress) -> None:
     with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
-        whole = client.chat.completions.create(model="small", messages=MESSAGES, **SHORT)
+        response = client.chat.completions.create(model="small", messages=MESSAGES, **SHORT)
         streamed = [
             chunk.choices[0].delta.content or ""
             for chunk in client.chat.completions.create(model="small", messages=MESSAGES, stream=True, **SHORT)
@@ -71,20 +71,20 @@ def test_openais_client_chats_and_embeds(reach: GatewayAddress) -> None:
         ]
         vector = client.embeddings.create(model="small", input="the sea").data[0].embedding
     assert len(streamed) > 5, "the response was not streamed"
-    assert _begins_as("".join(streamed), whole.choices[0].message.content)
-    assert whole.usage is not None
-    assert whole.usage.completion_tokens <= 12
+    assert _same_prefix("".join(streamed), response.choices[0].message.content)
+    assert response.usage is not None
+    assert response.usage.completion_tokens <= 12
     assert len(vector) == 576
 
 
 def test_openai_responses_api(reach: GatewayAddress) -> None:
-    asked = {"model": "small", "input": MESSAGES[0]["content"], "max_output_tokens": 12, "temperature": 0.0}
+    request = {"model": "small", "input": MESSAGES[0]["content"], "max_output_tokens": 12, "temperature": 0.0}
     with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
-        whole = client.responses.create(**asked)
-        events = list(client.responses.create(**asked, stream=True))
+        response = client.responses.create(**request)
+        events = list(client.responses.create(**request, stream=True))
     pieces = [event.delta for event in events if event.type == "response.output_text.delta"]
     assert len(pieces) > 5, "the response was not streamed"
-    assert _begins_as("".join(pieces), whole.output_text)
+    assert _same_prefix("".join(pieces), response.output_text)
     assert events[-1].type in ("response.completed", "response.incomplete")
 
 
@@ -100,7 +100,7 @@ def test_dspy_calls_by_mesh_name_and_by_gateway_url(mesh: BlockingMesh, reach: G
     options = {"cache": False, "max_tokens": 12, "temperature": 0.0}
     by_name = dspy.LM("mesh/small", **options)(MESSAGES[0]["content"])
     by_address = dspy.LM("openai/small", api_base=reach.base, api_key=reach.key, **options)(MESSAGES[0]["content"])
-    assert _begins_as(_text(by_name), _text(by_address))
+    assert _same_prefix(_text(by_name), _text(by_address))
 
 
 async def test_example_ecosystem_always_returns_a_valid_module_name(
@@ -116,24 +116,24 @@ async def test_example_ecosystem_always_returns_a_valid_module_name(
     async with Node(config) as node:
         await until(lambda: {one["state"] for one in node.ecosystems.describe()} == {"up"}, "all roles")
         first, again = [await node.evaluate("inference", dev, metric="exact") for _ in range(2)]
-        (told,) = node.health()["model"]["models"]
+        (model_status,) = node.health()["model"]["models"]
     assert first.failed == again.failed == 0
     answers = [row.prediction["answer"] for row in first.results]
     assert set(answers) <= {"", *sys.stdlib_module_names}
     assert answers == [row.prediction["answer"] for row in again.results]
-    assert told["answered"] == 3, "the second run is served from the cache"
+    assert model_status["answered"] == 3, "the second run is served from the cache"
 
 
-def _text(said: list[str | dict[str, str]]) -> str:
+def _text(content: list[str | dict[str, str]]) -> str:
     """Return the text of a DSPy output, which is a dict if it was truncated."""
-    return said[0]["text"] if isinstance(said[0], dict) else said[0]
+    return content[0]["text"] if isinstance(content[0], dict) else content[0]
 
 
-def _begins_as(one: str, other: str | None) -> bool:
+def _same_prefix(one: str, other: str | None) -> bool:
     return one.split()[:3] == (other or "").split()[:3] != []
 
 
-def _hub_answers() -> bool:
+def _hub_is_reachable() -> bool:
     try:
         huggingface_hub.HfApi().model_info(llama.MODEL, timeout=10.0)
     except (OSError, httpx.HTTPError):

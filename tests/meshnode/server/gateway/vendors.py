@@ -13,27 +13,27 @@ WORDS = ("Hel", "lo!")
 TEXT = "".join(WORDS)
 
 
-async def vendor_response(asked: RecordedRequest, write: Write) -> None:
+async def vendor_response(request: RecordedRequest, write: Write) -> None:
     """Respond in the requested API format."""
-    form = asked.path.removeprefix("/v1/")
-    whole_answer, stream = ANSWERS[form]
-    await (stream if asked.json.get("stream") else whole_answer)(asked, write)
+    api_format = request.path.removeprefix("/v1/")
+    response_body, stream = ANSWERS[api_format]
+    await (stream if request.json.get("stream") else response_body)(request, write)
 
 
-async def _embed(asked: RecordedRequest, write: Write) -> None:
-    texts = asked.json["input"]
+async def _embed(request: RecordedRequest, write: Write) -> None:
+    texts = request.json["input"]
     texts = [texts] if isinstance(texts, str) else texts
     vectors: list[Any] = [[float(len(text)), 1.0] for text in texts]
-    if asked.json.get("encoding_format") == "base64":
+    if request.json.get("encoding_format") == "base64":
         vectors = [base64.b64encode(struct.pack("<2f", *vector)).decode() for vector in vectors]
     data = [{"object": "embedding", "index": index, "embedding": vector} for index, vector in enumerate(vectors)]
     usage = {"prompt_tokens": 2, "total_tokens": 2}
-    await whole(200, {"object": "list", "model": "tiny", "data": data, "usage": usage})(asked, write)
+    await whole(200, {"object": "list", "model": "tiny", "data": data, "usage": usage})(request, write)
 
 
-def named(*told: dict[str, Any], end: bytes = b"0\r\n\r\n") -> Any:
+def named(*payloads: dict[str, Any], end: bytes = b"0\r\n\r\n") -> Any:
     """Respond with events named after their type, as in the Messages and Responses APIs."""
-    return events(*(f"{json.dumps(one)}\nevent: {one['type']}" for one in told), end=end)
+    return events(*(f"{json.dumps(one)}\nevent: {one['type']}" for one in payloads), end=end)
 
 
 _PART = {"type": "output_text", "text": TEXT, "annotations": []}

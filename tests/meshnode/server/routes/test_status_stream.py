@@ -38,11 +38,11 @@ async def test_first_event_has_all_sections(node: StandIn, client: httpx.AsyncCl
     assert [(one["name"], one["state"]) for one in first["members"]] == [("node-a", "alive"), ("node-b", "dead")]
     assert [(one["name"], one["value"]) for one in first["variables"]] == [("retries", 3)]
     assert [change["what"] for change in first["changes"]] == ["registered"]
-    glance = first["node:aa"]
-    assert glance["channels"]["inference"]["sent"] == 7
-    assert glance["channels"]["inference"]["dropped"] == 2
-    assert glance["evaluations"][0]["done"] == 3
-    assert glance["memory_bytes"] > 1_000_000
+    node_status = first["node:aa"]
+    assert node_status["channels"]["inference"]["sent"] == 7
+    assert node_status["channels"]["inference"]["dropped"] == 2
+    assert node_status["evaluations"][0]["done"] == 3
+    assert node_status["memory_bytes"] > 1_000_000
     assert TOKEN not in json.dumps(first)
 
 
@@ -61,24 +61,24 @@ async def test_changes_are_pushed(node: StandIn, client: httpx.AsyncClient) -> N
 
 
 async def test_slow_viewer_gets_only_the_latest_value(node: StandIn) -> None:
-    shown = LiveMeshStatus(node)
-    viewer = shown.join()
+    live_status = LiveMeshStatus(node)
+    viewer = live_status.join()
     viewer.take()
     for value in range(100):
-        shown._put("members", [value])
+        live_status._put("members", [value])
     assert json.loads(viewer.take()) == {"members": [99]}
     assert json.loads(viewer.take()) == {}
-    await shown.leave(viewer)
+    await live_status.leave(viewer)
 
 
 async def test_removed_node_is_sent_as_null(node: StandIn) -> None:
-    shown = LiveMeshStatus(node)
-    viewer = shown.join()
-    shown._put("node:zz", {})
+    live_status = LiveMeshStatus(node)
+    viewer = live_status.join()
+    live_status._put("node:zz", {})
     viewer.take()
-    shown._drop("node:zz")
+    live_status._drop("node:zz")
     assert json.loads(viewer.take()) == {"node:zz": None}
-    await shown.leave(viewer)
+    await live_status.leave(viewer)
 
 
 async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,12 +97,12 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
 
     node = Three()
     node.mesh.request = request
-    shown = LiveMeshStatus(node)
-    viewer = shown.join()
+    live_status = LiveMeshStatus(node)
+    viewer = live_status.join()
 
     async def until(names: set[str]) -> None:
         async with asyncio.timeout(PATIENCE_S):
-            while {name for name in shown.sections if name.startswith("node:")} != {"node:aa", *names}:
+            while {name for name in live_status.sections if name.startswith("node:")} != {"node:aa", *names}:
                 await viewer.changed(1.0)
                 viewer.take()
 
@@ -113,7 +113,7 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
     await until(set())
     silent.clear()
     await until({"node:hangs"})
-    await shown.leave(viewer)
+    await live_status.leave(viewer)
 
 
 async def test_viewers_see_relays_but_no_departed_clients(node: StandIn) -> None:
@@ -122,10 +122,10 @@ async def test_viewers_see_relays_but_no_departed_clients(node: StandIn) -> None
         Member(name="box", node_id="box", state="dead", address=f"01020304.{relay}.invalid:7700", outbound_only=True),
         *(Member(name=is_, node_id=is_, state=is_, address="h:1", role="client") for is_ in ("alive", "dead", "left")),
     ]
-    shown = LiveMeshStatus(node)
-    viewer = shown.join()
+    live_status = LiveMeshStatus(node)
+    viewer = live_status.join()
     sections = json.loads(viewer.take())
-    await shown.leave(viewer)
+    await live_status.leave(viewer)
     assert [(one["name"], one.get("relay")) for one in sections["members"]] == [("box", relay), ("alive", None)]
     assert [one["name"] for one in sections["moves"]] == ["box"]
 
@@ -133,21 +133,21 @@ async def test_viewers_see_relays_but_no_departed_clients(node: StandIn) -> None
 async def test_later_viewers_see_member_history(node: StandIn) -> None:
     states: dict[str, Any] = {"old": "dead", "beta": "alive"}
     node.members = lambda: [Member(name=name, node_id=name, state=is_, address="h:1") for name, is_ in states.items()]
-    shown = LiveMeshStatus(node)
+    live_status = LiveMeshStatus(node)
 
     async def moves() -> list[tuple[str, str, str | None, bool]]:
-        viewer = shown.join()
+        viewer = live_status.join()
         received = json.loads(viewer.take())["moves"]
-        await shown.leave(viewer)
+        await live_status.leave(viewer)
         return [(one["name"], one["state"], one["before"], one["late"]) for one in received]
 
     assert await moves() == [("old", "dead", None, True)]
-    viewer = shown.join()
+    viewer = live_status.join()
     states["gamma"] = "alive"
-    shown._put_members()
+    live_status._put_members()
     states["beta"] = "dead"
-    shown._put_members()
-    await shown.leave(viewer)
+    live_status._put_members()
+    await live_status.leave(viewer)
     states["gamma"] = "left"  # with no viewer connected
     seen = [("old", "dead", None, True), ("gamma", "alive", None, False), ("beta", "dead", "alive", False)]
     assert await moves() == [*seen, ("gamma", "left", "alive", True)]
@@ -166,8 +166,8 @@ async def test_nothing_runs_once_the_last_viewer_is_gone(node: StandIn, client: 
 async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_status, "POLL_INTERVAL_S", 0.01)
     names = [f"n{number}" for number in range(300)]
-    asked: list[str] = []
-    everybody = asyncio.Event()
+    polled: list[str] = []
+    all_polled = asyncio.Event()
 
     class Large(StandIn):
         def members(self) -> list[Member]:
@@ -175,19 +175,19 @@ async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch)
 
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
         if isinstance(message, GetNodeStatus):
-            asked.append(peer)
-            if len(asked) == 2 * len(names):
-                everybody.set()
+            polled.append(peer)
+            if len(polled) == 2 * len(names):
+                all_polled.set()
         raise Unreachable("it does not matter here")
 
     node = Large()
     node.mesh.request = request
-    shown = LiveMeshStatus(node)
-    viewer = shown.join()
+    live_status = LiveMeshStatus(node)
+    viewer = live_status.join()
     async with asyncio.timeout(PATIENCE_S):
-        await everybody.wait()
-    await shown.leave(viewer)
-    assert set(asked[:300]) == set(asked[300:600]) == set(names), "each node is polled once per round"
+        await all_polled.wait()
+    await live_status.leave(viewer)
+    assert set(polled[:300]) == set(polled[300:600]) == set(names), "each node is polled once per round"
 
 
 async def test_one_viewer_too_many_is_refused(node: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,8 +221,8 @@ async def test_dashboard_writes_require_page_edits(
 ) -> None:
     await node.variables.register("retries", int, 3)
     as_page = {"Authorization": f"Bearer {TOKEN}", "Origin": f"http://{server.address}"}
-    refused = await client.post("/variables/retries", json={"op": "set", "value": "5"}, headers=as_page)
-    assert (refused.status_code, refused.json()["error"]["code"]) == (403, "edits_off")
+    rejected = await client.post("/variables/retries", json={"op": "set", "value": "5"}, headers=as_page)
+    assert (rejected.status_code, rejected.json()["error"]["code"]) == (403, "edits_off")
     node.config = node.config.model_copy(update={"page_edits": True})
     without = await client.post(
         "/variables/retries", json={"op": "set", "value": "5"}, headers={"Origin": as_page["Origin"]}

@@ -59,10 +59,10 @@ async def test_missed_changes_are_reported(monkeypatch: pytest.MonkeyPatch) -> N
     await asyncio.sleep(0)
     for value in (1, 2, 3):  # without a pause: only the last is still there to be read
         await node.variables.set("n", value)
-    told = json.loads(await asyncio.wait_for(lines.get(), PATIENCE_S))
+    event = json.loads(await asyncio.wait_for(lines.get(), PATIENCE_S))
     following.cancel()
-    assert (told["text"].partition(" (")[0], len(told["missed"])) == ("n set: 3 by node-a", 2)
-    assert "missed changes in versions" in readable(told)
+    assert (event["text"].partition(" (")[0], len(event["missed"])) == ("n set: 3 by node-a", 2)
+    assert "missed changes in versions" in readable(event)
 
 
 def test_span_is_formatted_as_one_line() -> None:

@@ -9,9 +9,9 @@ from meshnode.workers.deploy.app_store import AppStore, AppStoreState, FileChang
 from meshnode.workers.deploy.bundle import File, file_of
 
 
-def take(kept, **contents):
-    arrived, changes = kept.write([file_of(name, text.encode()) for name, text in contents.items()], "host-a")
-    kept.switch(arrived)
+def take(store, **contents):
+    arrived, changes = store.write([file_of(name, text.encode()) for name, text in contents.items()], "host-a")
+    store.switch(arrived)
     return changes
 
 
@@ -20,37 +20,37 @@ def names(root):
 
 
 def test_app_survives_a_restart(tmp_path):
-    kept = AppStore(tmp_path / "apps")
-    assert kept.folder is None
-    assert take(kept, a="1", b="2") == FileChanges(["a", "b"])
-    assert take(kept, a="1", b="3", c="4") == FileChanges(["c"], ["b"])
+    store = AppStore(tmp_path / "apps")
+    assert store.folder is None
+    assert take(store, a="1", b="2") == FileChanges(["a", "b"])
+    assert take(store, a="1", b="3", c="4") == FileChanges(["c"], ["b"])
     again = AppStore(tmp_path / "apps")
-    assert again.folder == kept.folder
+    assert again.folder == store.folder
     assert {path.name: path.read_text() for path in again.folder.iterdir()} == {"a": "1", "b": "3", "c": "4"}
     assert again.state.previous.sender == "host-a"
 
 
 def test_unmodified_files_need_not_be_resent(tmp_path):
-    kept = AppStore(tmp_path)
-    take(kept, a="1", b="2")
-    known = {one.path: one for one in kept.files()}
-    arrived, _ = kept.write([known["a"], file_of("b", b"3")], "")
-    kept.switch(arrived)
-    assert (kept.folder / "a").read_text() == "1"
-    (kept.folder / "a").write_text("changed")
-    assert [one.path for one in kept.files()] == ["b"]
+    store = AppStore(tmp_path)
+    take(store, a="1", b="2")
+    known = {one.path: one for one in store.files()}
+    arrived, _ = store.write([known["a"], file_of("b", b"3")], "")
+    store.switch(arrived)
+    assert (store.folder / "a").read_text() == "1"
+    (store.folder / "a").write_text("changed")
+    assert [one.path for one in store.files()] == ["b"]
     with pytest.raises(InvalidInput, match="'a' was not sent"):
-        kept.write([known["a"]], "")
+        store.write([known["a"]], "")
 
 
 def test_incomplete_push_leaves_nothing(tmp_path, monkeypatch):
-    kept = AppStore(tmp_path)
-    take(kept, a="1")
+    store = AppStore(tmp_path)
+    take(store, a="1")
     there = names(tmp_path)
     good = file_of("x/y", b"1")
     for bad in (File("z", 1, good.digest, data=b"2"), File("z", 2, good.digest, data=b"1"), file_of("../z", b"1")):
         with pytest.raises(InvalidInput):
-            kept.write([good, bad], "")
+            store.write([good, bad], "")
         assert names(tmp_path) == there
 
     def full(path, data):
@@ -58,21 +58,21 @@ def test_incomplete_push_leaves_nothing(tmp_path, monkeypatch):
 
     monkeypatch.setattr(keeping, "write_atomic", full)
     with pytest.raises(MeshError, match="No space left"):
-        kept.write([good], "")
+        store.write([good], "")
     assert names(tmp_path) == there
-    assert AppStore(tmp_path).folder == kept.folder
+    assert AppStore(tmp_path).folder == store.folder
 
 
 def test_pruning_keeps_current_previous_and_active_apps(tmp_path):
-    kept = AppStore(tmp_path)
+    store = AppStore(tmp_path)
     (tmp_path / "notes.txt").write_text("not ours")
     folders = []
     for number in range(4):
-        take(kept, a=str(number))
-        folders.append(kept.folder)
-    kept.prune(in_use=[folders[0]])
+        take(store, a=str(number))
+        folders.append(store.folder)
+    store.prune(in_use=[folders[0]])
     assert [folder.exists() for folder in folders] == [True, False, True, True]
-    kept.prune()
+    store.prune()
     assert [folder.exists() for folder in folders] == [False, False, True, True]
     assert len(names(tmp_path)) == 2 * 2 + 2
 
@@ -88,12 +88,12 @@ def test_files_of_the_user_are_never_deleted_or_overwritten(tmp_path):
     for name in own:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("[]")
-    kept = AppStore(tmp_path)
-    kept.lock()
+    store = AppStore(tmp_path)
+    store.lock()
     for content in "1123":
-        take(kept, a=content)
-    kept.prune()
-    kept.release()
+        take(store, a=content)
+    store.prune()
+    store.release()
     assert {(tmp_path / name).read_text() for name in own} == {"[]"}
     assert len(list(tmp_path.glob("*/a"))) == 2
     (tmp_path / "state.json").write_text('{"instructions": "mine"}')
@@ -102,11 +102,11 @@ def test_files_of_the_user_are_never_deleted_or_overwritten(tmp_path):
 
 
 def test_identical_stored_rollback_target_is_ignored(tmp_path):
-    kept = AppStore(tmp_path)
-    take(kept, a="1")
-    first = kept.state.current
-    take(kept, a="1")
-    second = kept.state.current
+    store = AppStore(tmp_path)
+    take(store, a="1")
+    first = store.state.current
+    take(store, a="1")
+    second = store.state.current
     (tmp_path / "state.json").write_bytes(msgspec.json.encode(AppStoreState(second, first)))  # as older nodes did
     assert AppStore(tmp_path).state == AppStoreState(second)
 
@@ -132,9 +132,9 @@ def test_directory_writable_by_others_is_rejected(tmp_path):
 
 
 def test_corrupt_state_or_missing_folder_is_reported(tmp_path):
-    kept = AppStore(tmp_path)
-    take(kept, a="1")
-    kept.folder.rename(tmp_path / "elsewhere")
+    store = AppStore(tmp_path)
+    take(store, a="1")
+    store.folder.rename(tmp_path / "elsewhere")
     with pytest.raises(ConfigError, match="is gone"):
         AppStore(tmp_path)
     (tmp_path / "state.json").write_text("{")

@@ -28,9 +28,9 @@ def test_secrets_environments_and_artifacts_are_excluded(tmp_path):
     touch(tmp_path, "__pycache__/app.pyc", "my-env/pyvenv.cfg", "my-env/lib/x.py", "node_modules/x.js")
     touch(tmp_path, "node-data/identity.key", "node-data/raft/log/1.wal")
     (tmp_path / ".venv").symlink_to("/usr")  # often it lies elsewhere
-    files, at_home = gather(tmp_path)
+    files, excluded = gather(tmp_path)
     assert [one.path for one in files] == ["app.py", "data/dev.jsonl", "key.py", "lib/tool.py"]
-    assert {"mesh.key", ".env", ".git/", ".venv", "my-env/", "node-data/"} <= set(at_home)
+    assert {"mesh.key", ".env", ".git/", ".venv", "my-env/", "node-data/"} <= set(excluded)
 
 
 def test_gitignore_applies_including_parent_folders(tmp_path):

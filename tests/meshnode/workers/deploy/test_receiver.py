@@ -18,11 +18,11 @@ CALLER = Caller("a" * 32, 0.0)
 class Host:
     """A receiver with fake dependencies; `loads` stands in for loading an app."""
 
-    def __init__(self, kept):
+    def __init__(self, store):
         self.answers = {}
         self.loaded = []
         self.loads = self.builds = lambda folder: None
-        self.hosting = AppReceiver(self, kept, self._load, set, self._check)
+        self.hosting = AppReceiver(self, store, self._load, set, self._check)
         self.hosting.serve()
 
     def serve(self, kind, responder):
@@ -113,13 +113,13 @@ async def test_workers_roll_back_on_a_disk_error(host, monkeypatch):
 
 
 async def test_deployment_is_exclusive_and_survives_a_disconnect(host):
-    asked = asyncio.create_task(host.ask(app("1")))
-    await asyncio.sleep(0)  # it has begun
-    taking = host.hosting._deploying
+    pending = asyncio.create_task(host.ask(app("1")))
+    await asyncio.sleep(0)  # it has started
+    deployment = host.hosting._deploying
     with pytest.raises(Overloaded, match="already deploying another app"):
         await host.ask(app("2"))
-    asked.cancel()
-    await taking
+    pending.cancel()
+    await deployment
     assert (await host.ask(GetDeployStatus())).current is not None
 
 

@@ -13,11 +13,11 @@ app = meshnode.App()
 
 async def answer(inputs, session):
     roles = session.roles
-    kept = await roles.cache(question=inputs["question"])
-    if kept:
-        return {**kept, "cached": True, "coordinator": os.getpid()}
-    said = await roles.processor(question=inputs["question"], seconds=inputs.get("seconds", 0.0))
-    checked = await roles.validator(**said)
+    cached = await roles.cache(question=inputs["question"])
+    if cached:
+        return {**cached, "cached": True, "coordinator": os.getpid()}
+    processed = await roles.processor(question=inputs["question"], seconds=inputs.get("seconds", 0.0))
+    checked = await roles.validator(**processed)
     await roles.cache(question=inputs["question"], **checked)
     return {**checked, "cached": False, "coordinator": os.getpid(), "skipped": sorted(roles.skipped)}
 
@@ -38,12 +38,12 @@ async def check(inputs):
 
 @app.program("memory", keeps="worker")
 def memory():
-    kept = {}
+    entries = {}
 
     def run(inputs):
         if "answer" in inputs:
-            kept[inputs["question"]] = inputs["answer"]
-        return {"answer": kept[inputs["question"]]} if inputs["question"] in kept else {}
+            entries[inputs["question"]] = inputs["answer"]
+        return {"answer": entries[inputs["question"]]} if inputs["question"] in entries else {}
 
     return run
 

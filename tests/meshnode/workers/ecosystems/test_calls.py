@@ -82,8 +82,8 @@ async def answered(mesh, group, inputs, **options):
 
 async def coordinate(inputs, message, node, roles):
     found = await roles.ask("cache", q=inputs["q"])
-    said = await roles.ask("processor", q=inputs["q"])
-    return {"found": found, "said": said["a"]}
+    response = await roles.ask("processor", q=inputs["q"])
+    return {"found": found, "said": response["a"]}
 
 
 PLAIN = group_of(ecosystem("e", coordinator=none, processor=none, cache=none))
@@ -94,13 +94,13 @@ def upper(inputs, *_):
 
 
 async def test_restarted_coordinator_gets_cached_results():
-    lives = []
+    instances = []
 
     async def die_once(inputs, message, node, roles):
         one = await roles.ask("processor", q="x")
         two = await roles.ask("processor", q="x")  # a repeat is a separate call
-        lives.append(node)
-        if len(lives) == 1:
+        instances.append(node)
+        if len(instances) == 1:
             raise Unreachable(f"{node} died")
         return {"both": [one, two]}
 
@@ -108,7 +108,7 @@ async def test_restarted_coordinator_gets_cached_results():
     mesh = Mesh({"e.coordinator": die_once, "e.processor": lambda *_: {"n": next(numbers)}}, "a", "b")
     assert await answered(mesh, PLAIN, {}) == {"both": [{"n": 0}, {"n": 1}]}
     assert mesh.count("processor") == 2
-    assert len(set(lives)) == 2  # it was taken up by the other node
+    assert len(set(instances)) == 2  # it was taken up by the other node
 
 
 async def test_optional_role_is_skipped_with_a_reason():
@@ -116,9 +116,9 @@ async def test_optional_role_is_skipped_with_a_reason():
         raise Unreachable("no process")
 
     mesh = Mesh({"e.coordinator": coordinate, "e.processor": upper, "e.cache": down}, "a", "b")
-    said = await answered(mesh, PLAIN, {"q": "x"})
-    assert said == {"found": "Unreachable: no process", "said": "X"}
-    assert mesh.count("cache") == 2  # each node was asked once, and none waited for
+    response = await answered(mesh, PLAIN, {"q": "x"})
+    assert response == {"found": "Unreachable: no process", "said": "X"}
+    assert mesh.count("cache") == 2  # each node was tried once, without waiting
     assert mesh.calls.skipped == {"e.cache": 1}
 
     def broken(*_):
@@ -160,13 +160,13 @@ async def test_role_that_no_node_can_run_fails_immediately():
 
 
 async def test_call_waits_for_a_busy_node_when_another_is_unsuitable():
-    begun = []
+    started = []
 
     def only_b_can(inputs, message, node, _):
-        begun.append(node)
+        started.append(node)
         if node == "a":
             raise AppError("a lacks a package")
-        if begun.count("b") < 3:
+        if started.count("b") < 3:
             raise Overloaded("full", retry_after_s=0.02)
         return {"node": node}
 
@@ -198,14 +198,14 @@ async def test_equal_keys_stick_to_one_node_and_fail_over():
         return {"found": await roles.ask("cache", q=inputs["q"])}
 
     mesh = Mesh({"e.coordinator": look_up, "e.cache": lambda inputs, message, node, _: {"node": node}}, *"abcde")
-    homes = {q: (await answered(mesh, group, {"q": q}))["found"]["node"] for q in "0123456789"}
-    assert len(set(homes.values())) > 2
-    for q, home in homes.items():
-        assert (await answered(mesh, group, {"q": q}))["found"]["node"] == home
-    mesh.members = [one for one in mesh.members if one.name != homes["0"]]
-    moved = {q: (await answered(mesh, group, {"q": q}))["found"]["node"] for q in homes}
-    assert all(moved[q] == home for q, home in homes.items() if home != homes["0"])
-    assert moved["0"] != homes["0"]
+    owners = {q: (await answered(mesh, group, {"q": q}))["found"]["node"] for q in "0123456789"}
+    assert len(set(owners.values())) > 2
+    for q, owner_node in owners.items():
+        assert (await answered(mesh, group, {"q": q}))["found"]["node"] == owner_node
+    mesh.members = [one for one in mesh.members if one.name != owners["0"]]
+    moved = {q: (await answered(mesh, group, {"q": q}))["found"]["node"] for q in owners}
+    assert all(moved[q] == previous for q, previous in owners.items() if previous != owners["0"])
+    assert moved["0"] != owners["0"]
 
 
 async def test_a_role_runs_only_where_its_tags_are():
@@ -222,14 +222,14 @@ async def test_ecosystems_nest():
     inner = ecosystem("any", coordinator=none, helper=none)
     group = group_of(ecosystem("e", coordinator=none, processor=inner, cache=none))
 
-    async def ask_helper(inputs, message, node, roles):
+    async def call_helper(inputs, message, node, roles):
         return {"a": (await roles.ask("helper", q=inputs["q"]))["a"] * 2}
 
     mesh = Mesh(
         {
             "e.coordinator": coordinate,
             "e.cache": lambda *_: {},
-            "e.processor.coordinator": ask_helper,
+            "e.processor.coordinator": call_helper,
             "e.processor.helper": upper,
         }
     )
@@ -237,10 +237,10 @@ async def test_ecosystems_nest():
 
 
 async def test_each_role_has_its_own_state_and_all_have_the_variables():
-    async def tell(inputs, message, node, roles):
+    async def send(inputs, message, node, roles):
         return {"own": json.loads(message.state), "other": await roles.ask("processor")}
 
-    mesh = Mesh({"e.coordinator": tell, "e.processor": lambda inputs, message, *_: {"own": json.loads(message.state)}})
+    mesh = Mesh({"e.coordinator": send, "e.processor": lambda inputs, message, *_: {"own": json.loads(message.state)}})
     state = {"processor": {"demos": [1]}, "variables": {"warmth": 0.3}}
     assert await answered(mesh, PLAIN, {}, state=json.dumps(state).encode()) == {
         "own": {"variables": {"warmth": 0.3}},
@@ -262,11 +262,11 @@ async def test_row_lists_roles_as_steps_with_model_cost():
 
 
 async def test_monitor_is_notified_in_the_background():
-    group, go, told = group_of(ecosystem("e", coordinator=none, monitor=none)), asyncio.Event(), asyncio.Queue()
+    group, go, events = group_of(ecosystem("e", coordinator=none, monitor=none)), asyncio.Event(), asyncio.Queue()
 
     async def watch(inputs, *_):
         await go.wait()
-        told.put_nowait(inputs)
+        events.put_nowait(inputs)
         return {}
 
     def sometimes(inputs, *_):
@@ -277,9 +277,9 @@ async def test_monitor_is_notified_in_the_background():
     mesh = Mesh({"e.coordinator": sometimes, "e.monitor": watch})
     await answered(mesh, group, {"q": "good"})
     await answered(mesh, group, {"q": "bad"})
-    assert told.empty()
+    assert events.empty()
     go.set()
-    seen = [await told.get(), await told.get()]
+    seen = [await events.get(), await events.get()]
     assert [(one["inputs"]["q"], one["outputs"], one["error"]) for one in seen] == [
         ("good", {"a": 1}, ""),
         ("bad", None, "ValueError: no"),
@@ -290,20 +290,20 @@ async def test_monitor_is_notified_in_the_background():
 
 
 async def test_monitor_sees_unfinished_roles():
-    group, told = group_of(ecosystem("e", coordinator=none, processor=none, monitor=none)), asyncio.Queue()
+    group, events = group_of(ecosystem("e", coordinator=none, processor=none, monitor=none)), asyncio.Queue()
 
     async def hang(*_):
         await asyncio.Event().wait()
 
-    async def lose_patience(inputs, message, node, roles):
+    async def time_out(inputs, message, node, roles):
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(roles.ask("processor"), 0.05)
         return {}
 
-    roles = {"e.coordinator": lose_patience, "e.processor": hang}
-    mesh = Mesh({**roles, "e.monitor": lambda inputs, *_: told.put_nowait(inputs) or {}})
+    roles = {"e.coordinator": time_out, "e.processor": hang}
+    mesh = Mesh({**roles, "e.monitor": lambda inputs, *_: events.put_nowait(inputs) or {}})
     await answered(mesh, group, {})
-    processor = (await told.get())["roles"][1]
+    processor = (await events.get())["roles"][1]
     assert (processor["role"], processor["error"]) == ("e.processor", "the call ended before this role finished")
     assert processor["seconds"] > 0.04
     await mesh.calls.close()
@@ -312,13 +312,13 @@ async def test_monitor_sees_unfinished_roles():
 async def test_a_role_that_does_not_exist_and_a_call_that_is_over_are_refused():
     parts = []
 
-    async def ask_nobody(inputs, message, node, roles):
+    async def call_unknown_role(inputs, message, node, roles):
         parts.append(message.part)
         with pytest.raises(UnknownMethod, match="no role 'nobody'; its roles: coordinator, processor, cache"):
             await roles.ask("nobody")
         return {}
 
-    mesh = Mesh({"e.coordinator": ask_nobody})
+    mesh = Mesh({"e.coordinator": call_unknown_role})
     await answered(mesh, PLAIN, {})
     with pytest.raises(Closed):
         await mesh.calls.call_role(CallRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
@@ -334,10 +334,10 @@ async def test_infinite_role_recursion_is_aborted():
 
 
 async def test_cancelled_call_leaves_nothing_in_flight():
-    begun, ended = asyncio.Event(), asyncio.Event()
+    started, ended = asyncio.Event(), asyncio.Event()
 
     async def hang(*_):
-        begun.set()
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
@@ -345,7 +345,7 @@ async def test_cancelled_call_leaves_nothing_in_flight():
 
     mesh = Mesh({"e.coordinator": coordinate, "e.processor": hang, "e.cache": lambda *_: {}})
     call = asyncio.ensure_future(answered(mesh, PLAIN, {"q": "x"}))
-    await begun.wait()
+    await started.wait()
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call

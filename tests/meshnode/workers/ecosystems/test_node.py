@@ -58,10 +58,10 @@ async def test_roles_restart_together_and_cool_down_after_repeated_crashes(app, 
         assert len({*before, os.getpid()}) == 4
 
         # A reload reaches the roles, and the call in flight completes.
-        under_way = asyncio.ensure_future(node.ecosystems.call("together", {"wait": 0.5}))
+        in_flight = asyncio.ensure_future(node.ecosystems.call("together", {"wait": 0.5}))
         (tmp_path / "roles_app.py").write_text(APP.replace("BEFORE", "AFTER"))
         await reload(node.mesh)
-        assert (await under_way)["said"] in ("BEFORE", "AFTER")
+        assert (await in_flight)["said"] in ("BEFORE", "AFTER")
 
         def pids():
             return {one["role"]: one["pids"] for one in node.ecosystems.describe()}
@@ -80,7 +80,7 @@ async def test_roles_restart_together_and_cool_down_after_repeated_crashes(app, 
 
         # Another exit exceeds the restart limit, which is reported.
         os.kill(again["pids"][1], signal.SIGKILL)
-        await until(lambda: states(node) == ["resting"] * 3, "the ecosystem to rest")
+        await until(lambda: states(node) == ["resting"] * 3, "the ecosystem's cooldown")
         assert node.ecosystems.health()["status"] == "degraded"
         assert "2 times within 300 s" in node.ecosystems.describe()[0]["trouble"]
         with pytest.raises(meshnode.InvalidInput, match="no live node is named 'nobody'"):

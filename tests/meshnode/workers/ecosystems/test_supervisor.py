@@ -136,37 +136,37 @@ def test_invariants_hold_under_random_exits(seed):
     tree = random_group(rng)
     supervisor = RoleSupervisor(tree)
     alive = {}  # role: whether it is up, of those that have a process
-    under_way = []  # (when, event) of what was asked for
-    now, calm_from = 0.0, 120.0
+    in_flight = []  # (when, event) for each pending request
+    now, faults_end_at = 0.0, 120.0
 
     def perform(effects):
         for effect in effects:
             if isinstance(effect, Start):
                 assert effect.role not in alive, "a second process"
                 alive[effect.role] = False
-                fails = now < calm_from and rng.random() < 0.2
+                fails = now < faults_end_at and rng.random() < 0.2
                 event = RoleExited(effect.role, "did not come up") if fails else Started(effect.role)
             else:
                 assert effect.role in alive, "nothing to end"
                 event = RoleExited(effect.role, "asked to")
-            under_way.append((now + rng.uniform(0.0, 1.0), event))
+            in_flight.append((now + rng.uniform(0.0, 1.0), event))
 
     perform(supervisor.step(now, None))
-    while now < calm_from + 2 * MAX_COOLDOWN_S:
-        next_end = now + rng.expovariate(0.5) if now < calm_from else math.inf
-        due = min([supervisor.due, next_end, *(when for when, _ in under_way)])
+    while now < faults_end_at + 2 * MAX_COOLDOWN_S:
+        next_end = now + rng.expovariate(0.5) if now < faults_end_at else math.inf
+        due = min([supervisor.due, next_end, *(when for when, _ in in_flight)])
         if due == math.inf:
             break
         now = max(now, due)
-        arrived = [one for one in under_way if one[0] <= now]
+        arrived = [one for one in in_flight if one[0] <= now]
         if arrived:
-            under_way.remove(arrived[0])
+            in_flight.remove(arrived[0])
             event = arrived[0][1]
             if event.role not in alive:
                 continue  # it died before that was noticed
         elif due == next_end and alive:
             event = RoleExited(rng.choice(sorted(alive)), "killed")
-            under_way[:] = [one for one in under_way if one[1].role != event.role]
+            in_flight[:] = [one for one in in_flight if one[1].role != event.role]
         else:
             event = None
         if isinstance(event, Started):
