@@ -22,6 +22,7 @@ LAYERS = (
     ("evaluation", "pipelines"),
     ("optimisation", "runs"),
     ("workers", "detached"),
+    ("jobs",),
     ("integrations",),
     ("server",),
     ("node",),

@@ -1,0 +1,1 @@
+"""Jobs: detached runs that execute a user's own script or command."""
