@@ -34,6 +34,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     app: the version of the user code in its workers; empty if unknown.
     home: the id of its state backend; empty for the mesh itself, "?" for a backend not yet reached.
     voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
+    accepts_apps: whether it runs code that members send; None for a release without jobs.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     batch_job: bool = False
     diskless: bool = False
     outbound_only: bool = False
+    accepts_apps: bool | None = None
 
 
 class MemberChange(msgspec.Struct, frozen=True):

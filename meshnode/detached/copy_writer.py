@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from consensus.machines.runs import Copy, RunRecord, SetCopies
+from consensus.machines.runs import ClaimRun, Copy, RunRecord, SetCopies
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import WriteCopy
 from meshnode.detached.placement import Placement
@@ -75,16 +75,29 @@ class CopyWriter:
             if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):
                 await self.write(Delta(), FENCE_S)  # a run that is waiting would not notice the loss
             if self._mirror is None and not (await self.store.identify()).is_server:
-                await self._recruit()
+                await self._recruit(await self._placement.second(self._own))
             if self._mirror is not None and not self._mirror.is_synced:
                 await self._backfill(self._mirror)
+
+    async def hand_over(self, successor: Copy) -> None:
+        """Give another node a complete copy, and make it the owner. Raises MeshError, and then remains the owner."""
+        if successor.store != self._own.store:
+            async with self._syncing:
+                if self._mirror is None or self._mirror.copy != successor:
+                    async with self._writing:
+                        await self._drop_mirror()
+                    await self._recruit(successor)
+                if self._mirror is not None and not self._mirror.is_synced:
+                    await self._backfill(self._mirror)
+        await self._mesh.state.propose(ClaimRun(self._run_id, self._epoch, successor))
+        self.close()
 
     def close(self) -> None:
         """Reject further writes."""
         self._failure = self._failure or f"this node no longer owns run {self._run_id}"
 
-    async def _recruit(self) -> None:
-        if (copy := await self._placement.second(self._own)) is not None:
+    async def _recruit(self, copy: Copy | None) -> None:
+        if copy is not None:
             async with self._writing:
                 run = (await self.store.read(self._run_id, "history")).run
                 self._sequence += 1
@@ -118,10 +131,13 @@ class CopyWriter:
         except MeshError as error:
             log.info("lost a copy of a detached run", run=self._run_id, error=str(error))
             self._placement.avoid(mirror.copy.node)
-            self._mirror = None
-            if mirror.is_listed:
-                self._sequence += 1
-                await self._commit(self._sequence, (self._own,))
+            await self._drop_mirror()
+
+    async def _drop_mirror(self) -> None:
+        mirror, self._mirror = self._mirror, None
+        if mirror is not None and mirror.is_listed:
+            self._sequence += 1
+            await self._commit(self._sequence, (self._own,))
 
     async def _commit(self, sequence: int, copies: tuple[Copy, ...]) -> None:
         try:

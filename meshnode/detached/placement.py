@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+import copy
+from collections.abc import Callable, Collection, Mapping
 
 from consensus.machines.formats import SINCE
 from consensus.machines.runs import Copy, CreateRun
@@ -26,6 +27,16 @@ class Placement:
         self._mesh = mesh
         self._stores: dict[str, tuple[int, StoreInfo]] = {}  # by node, with its incarnation
         self._failed_at: dict[str, float] = {}
+        self._code_tags: Mapping[str, str] | None = None
+
+    def for_code(self, tags: Mapping[str, str]) -> Placement:
+        """Return the placement of a run that brings its own code, which needs a host with these tags.
+
+        It prefers the hosts that can execute the run, and omits older releases, which would claim it and fail.
+        """
+        narrowed = copy.copy(self)  # shares the caches
+        narrowed._code_tags = tags
+        return narrowed
 
     def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
         """Return the nodes that can hold a copy, best first.
@@ -33,11 +44,14 @@ class Placement:
         They are ordered by `steadiness`, then by being on a different host from `beside`, then by being a voter.
         """
         members, me, voters = self._mesh.members(), self._mesh.me.node_id, self._voters()
-        taken = {copy.node for copy in beside}
+        taken, tags = {one.node for one in beside}, self._code_tags
+        if tags is not None:
+            members = [one for one in members if one.accepts_apps is not None]
         hosts = {_host(one) for one in members if one.node_id in taken}
         return sorted(
             (one for one in members if one.state == "alive" and one.role == "node" and one.format >= FORMAT),
             key=lambda one: (
+                tags is not None and not can_run_code(one, tags),
                 rank(one) or STEADY,
                 _host(one) in hosts,
                 one.node_id not in voters,
@@ -57,7 +71,8 @@ class Placement:
     async def second(self, first: Copy) -> Copy | None:
         """Return the best location for a second copy, or None if no node has another working store."""
         now = asyncio.get_running_loop().time()
-        self._failed_at = {node: at for node, at in self._failed_at.items() if now - at < COOLDOWN_S}
+        for node in [node for node, at in self._failed_at.items() if now - at >= COOLDOWN_S]:
+            del self._failed_at[node]
         for member in self.candidates([first]):
             if member.node_id != first.node and member.node_id not in self._failed_at:
                 try:
@@ -71,6 +86,11 @@ class Placement:
         """Skip a node for a while after a failure."""
         self._stores.pop(node, None)
         self._failed_at[node] = asyncio.get_running_loop().time()
+
+
+def can_run_code(member: Member, tags: Mapping[str, str]) -> bool:
+    """Return whether a host accepts code from members, and has all of these tags."""
+    return bool(member.accepts_apps) and tags.items() <= member.tags.items()
 
 
 def _host(member: Member) -> str:

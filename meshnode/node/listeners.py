@@ -131,6 +131,7 @@ def record_of(
             batch_job=is_batch_job(),
             diskless=config.data_dir is None,
             outbound_only=config.outbound_only,
+            accepts_apps=config.accept_apps is not None,
         ).add_to(_tags_of(config)),
         programs=programs,
         key=public_key,

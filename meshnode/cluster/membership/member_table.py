@@ -81,6 +81,7 @@ class MemberEntry:
             batch_job=about.batch_job,
             diskless=about.diskless,
             outbound_only=about.outbound_only,
+            accepts_apps=about.accepts_apps,
         )
 
 

@@ -19,9 +19,10 @@ TAG = "meshnode.release"
 _UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
 _MAX_TAG_LENGTH = 64
 _DIRECT_LINKS = "d"
-# The last field has one letter for the voter mode, and one for each trait that applies.
+# The last field has a letter for the voter mode, one for each trait that applies, and one for `accepts_apps`.
 _VOTER_LETTERS: dict[VoterMode, str] = {"auto": "a", "always": "y", "never": "n"}
 _TRAIT_LETTERS = {"battery": "b", "batch_job": "j", "diskless": "m", "outbound_only": "o"}
+_ACCEPT_LETTERS = {True: "x", False: "s"}
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
 
@@ -44,12 +45,14 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     batch_job: bool = False
     diskless: bool = False
     outbound_only: bool = False
+    accepts_apps: bool | None = None
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""
         text = f"{self.release} {self.format} {self.app} {self.home} {self.slots or ''}"
         letters = _VOTER_LETTERS[self.voter] if self.voter is not None else ""
         letters += "".join(letter for trait, letter in _TRAIT_LETTERS.items() if getattr(self, trait))
+        letters += _ACCEPT_LETTERS[self.accepts_apps] if self.accepts_apps is not None else ""
         text += f" {_DIRECT_LINKS if self.direct_links else ''} {letters}"
         return {**tags, TAG: text.rstrip()}
 
@@ -71,6 +74,7 @@ def parse_release_info(text: str) -> ReleaseInfo:
         links == _DIRECT_LINKS,
         next((mode for mode, letter in _VOTER_LETTERS.items() if letter in letters), None),
         **{trait: letter in letters for trait, letter in _TRAIT_LETTERS.items()},
+        accepts_apps=next((accepts for accepts, letter in _ACCEPT_LETTERS.items() if letter in letters), None),
     )
 
 

@@ -40,6 +40,10 @@ class RingKey:
         """Derive the datagram cipher for one sender epoch."""
         return ChaCha20Poly1305(self._derive(b"meshnode datagrams 1" + epoch))
 
+    def storage_cipher(self) -> ChaCha20Poly1305:
+        """Derive the cipher for secrets at rest. Its nonces must be random."""
+        return ChaCha20Poly1305(self._derive(b"meshnode stored secrets 1"))
+
     def tag(self, data: bytes) -> bytes:
         """Compute a tag that proves the data came from a holder of this key."""
         return self.short + hmac.digest(self._admission, data, hashlib.sha256)[:TAG_BYTES]

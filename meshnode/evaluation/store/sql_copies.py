@@ -119,6 +119,16 @@ class SqlCopies(sql.SqlRuns):
 
         self._run(discard)
 
+    def erase_part(self, run_id: str, number: int) -> None:
+        """Delete one part of this copy, whoever owns the run. SQLite also overwrites its pages."""
+
+        def erase(connection: Connection) -> None:
+            if connection.dialect.name == "sqlite":
+                connection.exec_driver_sql("PRAGMA secure_delete = ON")
+            connection.execute(sql._parts.delete().filter_by(run_id=run_id, number=number))
+
+        self._run(erase)
+
     def _replace(self, connection: Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
         if rows:
             insert = self._upsert(table)
