@@ -11,6 +11,7 @@ Each package imports only from those listed below it:
     server                                 HTTP API, dashboard and model gateway
     integrations                           DSPy, Redis and OpenTelemetry
     workers                                worker processes and app deployment
+    detached                               runs that outlive their client
     optimisation                           parameter search and demo selection
     evaluation                             datasets, scheduling, metrics and stored runs
     models                                 model routing, rate limits and caching
@@ -62,10 +63,12 @@ if TYPE_CHECKING:
         WorkerCrashed,
     )
     from meshnode.evaluation.datasets import read_examples
+    from meshnode.evaluation.options import EvaluateOptions
     from meshnode.mesh import Member, MemberChange, Mesh
     from meshnode.node import Node
     from meshnode.node.blocking_client import BlockingMesh, connect
     from meshnode.node.standalone_variables import variables_at
+    from meshnode.optimisation.options import OptimizeOptions
     from meshnode.optimisation.progress_display import show_progress
     from meshnode.programs.app import App
     from meshnode.programs.roles import ecosystem, role
@@ -78,10 +81,12 @@ _DEFINED_IN = {
     "App": "meshnode.programs.app",
     "BlockingMesh": "meshnode.node.blocking_client",
     "Config": "meshnode.core.config.node",
+    "EvaluateOptions": "meshnode.evaluation.options",
     "Member": "meshnode.mesh",
     "MemberChange": "meshnode.mesh",
     "Mesh": "meshnode.mesh",
     "Node": "meshnode.node",
+    "OptimizeOptions": "meshnode.optimisation.options",
     "StandIn": "meshnode.core.user_types",
     "connect": "meshnode.node.blocking_client",
     "ecosystem": "meshnode.programs.roles",
@@ -103,6 +108,7 @@ __all__ = [
     "Closed",
     "Config",
     "ConfigError",
+    "EvaluateOptions",
     "InvalidInput",
     "JoinError",
     "Member",
@@ -112,6 +118,7 @@ __all__ = [
     "MeshTimeout",
     "NoLeader",
     "Node",
+    "OptimizeOptions",
     "OutcomeUnknown",
     "Overloaded",
     "RemoteError",

@@ -27,7 +27,7 @@ from meshnode.evaluation import conditions, forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.metric_results import Metrics
-from meshnode.evaluation.options import EVALUATE, NO_METRIC, check_metrics, check_options
+from meshnode.evaluation.options import NO_METRIC, RunOptions, check_metrics, check_options
 from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.rescoring import Score, rescore, score_here
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
@@ -316,7 +316,7 @@ class KeptRun:
 
     def rescore_with(self, score: Score, metric: Metrics, *, name: str | None = None) -> EvaluationResult:
         """Like `rescore`, with any scorer. A run that was read through a node is rescored into this machine's store."""
-        check_options(EVALUATE, {"name": name})
+        check_options(RunOptions, {"name": name})
         checkpoint = self._store.load_checkpoint(self.run_id)
         is_remote = isinstance(self._store, RemoteRuns)
         with closing(open_runs(default_url())) if is_remote else nullcontext(cast("Runs", self._store)) as store:

@@ -231,16 +231,21 @@ def request_options(
     **flags: Any,
 ) -> dict[str, Any]:
     """Validate the flags that `eval` and `run` share, and return them as options of POST /evaluate."""
+    from msgspec.structs import asdict
+
     from meshnode.cli.file_options import read_object
-    from meshnode.evaluation.options import EvaluationOptions
+    from meshnode.evaluation.request import EvaluationRequest
 
     mode = _distributed(distributed)
     if node is not None and in_process:
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     if flags["retry_failed"] and resume is None:
         raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
-    shared = EvaluationOptions(distributed=mode, budget=budget, cache=cache is not False, **flags)
-    options = {"metric": metric, "run": resume, **shared.overrides()}
+    # Nodes of earlier releases reject unknown options, so defaults are left out, and `budget_usd` is sent as its alias.
+    defaults = asdict(EvaluationRequest()) | {"task_timeout_s": None}
+    shared = {"distributed": mode, "cache": cache is not False, **flags}
+    options = {"metric": metric, "run": resume, "budget": budget}
+    options |= {name: value for name, value in shared.items() if value != defaults.get(name)}
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if state is not None:
         given["state"] = read_object(state, "--state", InvalidInput)

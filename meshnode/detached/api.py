@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Unpack
 
 import msgspec
 
@@ -23,12 +23,14 @@ from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, Unre
 from meshnode.evaluation.budget import budget_limit, used_up
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.journal import KIND as EVALUATION
+from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store.copies import Delta, Section
 from meshnode.evaluation.store.runs import LAST, Finished
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.optimisation.history import KIND as OPTIMISATION
+from meshnode.optimisation.options import DetachedOptimizeOptions
 from meshnode.optimisation.results import OptimisationResult
 
 WAIT_S = 0.05  # interval for polling the local record
@@ -72,16 +74,16 @@ class DetachedRuns:
         self.store = LocalStore()
         self.ownership = RunOwnership(mesh, self.store, self._placement, partial(execute, mesh, engine))
 
-    async def evaluate(self, program: str, examples: Examples, **options: Any) -> RunHandle:
-        """Submit an evaluation, and return once it is durable. Takes `name` and the options of `Node.evaluate`.
+    async def evaluate(self, program: str, examples: Examples, **options: Unpack[DetachedEvaluateOptions]) -> RunHandle:
+        """Submit an evaluation, and return once it is durable.
 
         Raises InvalidInput, TooLarge, UnknownMethod, AppError, StorageError, Unreachable or NoLeader.
         """
-        return await self._submit(EVALUATION, program, examples, options)
+        return await self._submitted(await self._submitter.evaluate(program, examples, options))
 
-    async def optimize(self, program: str, examples: Examples, **options: Any) -> RunHandle:
-        """Submit an optimisation, as `evaluate` does. Takes `name` and the options of `Node.optimize`."""
-        return await self._submit(OPTIMISATION, program, examples, options)
+    async def optimize(self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]) -> RunHandle:
+        """Submit an optimisation, as `evaluate` does."""
+        return await self._submitted(await self._submitter.optimize(program, examples, options))
 
     async def get(self, run: str) -> RunHandle:
         """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader."""
@@ -105,9 +107,8 @@ class DetachedRuns:
         await self.ownership.close()
         await self.store.close()
 
-    async def _submit(self, kind: str, program: str, examples: Examples, options: dict[str, Any]) -> RunHandle:
-        name, by = options.pop("name", None), options.pop("by", None)
-        handle = self._handle(await self._submitter.submit(kind, program, examples, options, name=name, by=by))
+    async def _submitted(self, run_id: str) -> RunHandle:
+        handle = self._handle(run_id)
         await handle._wake_owner()
         return handle
 
@@ -181,11 +182,15 @@ class RunHandle:
         """Stop the run until it is resumed."""
         await self._control("pause")
 
-    async def resume(self, *, budget: float | None = None, retry_failed: bool = False) -> None:
+    async def resume(
+        self, *, budget_usd: float | None = None, retry_failed: bool = False, budget: float | None = None
+    ) -> None:
         """Continue a paused or failed run.
 
-        budget: a new total in dollars, including what is spent. retry_failed: rerun failed rows, even if it is done.
+        budget_usd: a new total, including what is spent. budget: an alias of it. retry_failed: rerun failed rows, even
+        if the run is done.
         """
+        budget = resolve_budget_alias("budget_usd", budget_usd, budget)
         if budget is not None:
             budget_limit(self.id, budget := float(budget))
         if retry_failed and self._record().spec.kind != EVALUATION:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Unpack
 
 from meshnode.detached.api import DetachedRuns, RunHandle, RunStatus
 from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.results import EvaluationResult
+from meshnode.optimisation.options import DetachedOptimizeOptions
 from meshnode.optimisation.results import OptimisationResult
 from meshnode.state.blocking_api import Runner
 
@@ -19,11 +21,15 @@ class BlockingDetachedRuns:
         self._run = run
         self._runs = runs
 
-    def evaluate(self, program: str, examples: Examples, **options: Any) -> BlockingRunHandle:
+    def evaluate(
+        self, program: str, examples: Examples, **options: Unpack[DetachedEvaluateOptions]
+    ) -> BlockingRunHandle:
         """Submit an evaluation, and return once it is durable."""
         return BlockingRunHandle(self._run, self._run(self._runs.evaluate(program, examples, **options)))
 
-    def optimize(self, program: str, examples: Examples, **options: Any) -> BlockingRunHandle:
+    def optimize(
+        self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]
+    ) -> BlockingRunHandle:
         """Submit an optimisation, and return once it is durable."""
         return BlockingRunHandle(self._run, self._run(self._runs.optimize(program, examples, **options)))
 
@@ -65,9 +71,11 @@ class BlockingRunHandle:
         """Stop the run until it is resumed."""
         self._run(self._handle.pause())
 
-    def resume(self, *, budget: float | None = None, retry_failed: bool = False) -> None:
+    def resume(
+        self, *, budget_usd: float | None = None, retry_failed: bool = False, budget: float | None = None
+    ) -> None:
         """Continue a paused or failed run, optionally with a new total budget in dollars."""
-        self._run(self._handle.resume(budget=budget, retry_failed=retry_failed))
+        self._run(self._handle.resume(budget_usd=budget_usd, retry_failed=retry_failed, budget=budget))
 
     def delete(self) -> None:
         """Delete all copies of a run that is not active."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -24,6 +24,7 @@ from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, Sta
 from meshnode.mesh import Mesh
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+from meshnode.state.variables import Variables
 
 T = TypeVar("T")
 
@@ -38,11 +39,18 @@ class Engine(Protocol):
         """The id of the node's mesh."""
         ...
 
-    async def evaluate(self, program: str, examples: Any, **options: Any) -> EvaluationResult:
+    @property
+    def variables(self) -> Variables:
+        """The node's shared variables."""
+        ...
+
+    @property
+    def evaluate(self) -> Callable[..., Awaitable[EvaluationResult]]:
         """See `Node.evaluate`."""
         ...
 
-    async def optimize(self, program: str, examples: Any, **options: Any) -> OptimisationResult:
+    @property
+    def optimize(self) -> Callable[..., Awaitable[OptimisationResult]]:
         """See `Node.optimize`."""
         ...
 

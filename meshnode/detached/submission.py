@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from typing import Any
+
+from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateRun, RunSpec
 from meshnode.core.serialization import pack, unpack
@@ -16,105 +18,97 @@ from meshnode.detached.execution import Engine
 from meshnode.detached.messages import AbortUpload, WriteCopy
 from meshnode.detached.placement import FORMAT, Placement
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
-from meshnode.evaluation.budget import budget_limit
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
-from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.journal import user_at_host
-from meshnode.evaluation.metric_results import as_list
-from meshnode.evaluation.options import (
-    EVALUATE,
-    OPTIMIZE,
-    check_metrics,
-    check_options,
-    check_program_and_metric,
-    is_run_name,
-)
+from meshnode.evaluation.metric_results import Metrics, as_list
+from meshnode.evaluation.options import DetachedEvaluateOptions, DetachedOptions, validated
+from meshnode.evaluation.pinning import Pins
+from meshnode.evaluation.request import PreparedRun, evaluation_request
+from meshnode.evaluation.request import prepare as prepare_evaluation
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
-from meshnode.evaluation.state_loading import state_as_json, state_as_object
-from meshnode.evaluation.store.copies import Delta, fence_of
-from meshnode.evaluation.store.runs import Checkpoint, Run, new_run
+from meshnode.evaluation.store.copies import Delta, Part, fence_of
+from meshnode.evaluation.store.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.mesh import Mesh
 from meshnode.optimisation.base_state import default_base
+from meshnode.optimisation.options import DetachedOptimizeOptions
+from meshnode.optimisation.request import MAX_TRIALS, optimisation_request
+from meshnode.optimisation.request import prepare as prepare_optimisation
 from meshnode.optimisation.state_precheck import BuildOnly
 
 BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
 ABORT_S = 10.0
-_ATTACHED_ONLY = (
-    "run",
-    "runs",
-    "keep",
-    "keep_results",
-    "on_row",
-    "on_progress",
-    "on_run",
-    "local",
-    "retry_failed",
-    "pins",
-)
-
-
-class _Validated(InvalidInput):
-    """Ends a dry run at the point where the engine would create the run."""
-
-    def __init__(self, run: Run, checkpoints: list[Checkpoint]) -> None:
-        super().__init__("dry run")
-        self.run, self.checkpoints = run, checkpoints
-
-
-class _DryRunStore:
-    def create_run(self, program: str, *, kind: str = EVALUATION, settings: Mapping[str, Any], run_id: str = "") -> Run:
-        self._run = new_run(program, kind, settings, run_id)
-        if kind != EVALUATION or settings["state"] is None:
-            raise _Validated(self._run, [])
-        return self._run
-
-    def checkpoint(self, _run_id: str, step: int, state: bytes) -> None:
-        raise _Validated(self._run, [Checkpoint(step, state)])
 
 
 class Submitter:
-    """Submits runs from any member. A rejected submission leaves nothing behind."""
+    """Submits runs from any member. A rejected submission leaves nothing behind.
+
+    A run's stored options are only those that were given, under names that earlier releases know, because any node
+    with a copy may take the run over.
+    """
 
     def __init__(self, mesh: Mesh, engine: Engine, placement: Placement) -> None:
         self._mesh = mesh
         self._engine = engine
         self._placement = placement
 
-    async def submit(
-        self, kind: str, program: str, examples: Examples, options: dict[str, Any], *, name: str | None, by: str | None
-    ) -> str:
-        """Return the run's id once its inputs and record are durable."""
-        if name is not None and not is_run_name(name):
-            raise InvalidInput(f"{name!r} cannot name a run; use 1 to 64 letters, digits, '.', '_' or '-', not 'last'")
-        options = await _portable(kind, program, options)
-        budget = options.pop("budget" if kind == EVALUATION else "budget_usd", None)
-        if kind != EVALUATION and "base" not in options:  # the promotion may be rolled back before a failover
-            options["base"] = await default_base(self._mesh, program, None, None)
-        if budget is not None:
-            budget_limit("", budget := float(budget))
-        stored = inputs.encode_options(options)
+    async def evaluate(self, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
+        """Submit an evaluation. Returns its id once its inputs and record are durable."""
+        options, settings = _split_options(DetachedEvaluateOptions, given, budget_means="budget_usd")
+        request = evaluation_request(program, options)
+        if request.state is not None:
+            options["state"] = request.state
+        stored = _encode(options)
+        await self._check_program(program, request.metric, request.state, request.tags)
+        prepared = await prepare_evaluation(self._mesh, program, request, Pins(self._mesh, self._engine.variables))
+        return await self._submit(prepared, settings, request.budget_usd, stored, examples)
+
+    async def optimize(self, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
+        """Submit an optimisation, as `evaluate` does."""
+        options, settings = _split_options(DetachedOptimizeOptions, given, budget_means="max_trials")
+        request = optimisation_request(program, options)
+        # The base is stored, because the promotion may be rolled back before a failover.
+        base = await default_base(self._mesh, program, None, None) if request.base is None else request.base
+        options |= {"base": base, "instructions": list(request.instructions), "variables": request.variables}
+        if request.train is not None:
+            options["train"] = [dict(example) for example in await read_all(request.train)]
+        stored = _encode(options)
+        await self._check_program(program, request.metric, to_json(base) if base else None, request.tags)
+        # The request and the examples are validated and hashed in the form that the owner will read.
+        as_stored = replace(optimisation_request(program, inputs.decode_options(stored)), name=request.name)
+        examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
+        pins = Pins(self._mesh, self._engine.variables)
+        search = await prepare_optimisation(self._mesh, program, examples, as_stored, pins)
+        return await self._submit(search.run, settings, request.budget_usd, stored, examples)
+
+    async def commit(
+        self,
+        run: Run,
+        spec: RunSpec,
+        budget_usd: float | None,
+        deltas: AsyncIterator[Delta],
+        *,
+        total: Callable[[], int] | None = None,
+    ) -> None:
+        """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
+
+        The stored run is marked as detached, and gets the name and submitter of `spec`.
+        total: called after the upload, for a run whose `spec.total` is unknown until then.
+
+        Raises InvalidInput, StorageError, Unreachable, NoLeader, OutcomeUnknown, and what `deltas` raises.
+        """
         await self._check_format()
-        await self._check_program(program, options)
-        if kind != EVALUATION:  # validated and hashed in the form that the owner will read
-            examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
-        run, states = await self._dry_run(kind, program, examples, inputs.decode_options(stored))
-        run.settings.update(detached=True, mesh=self._engine.mesh_id, by=by or user_at_host())
-        if name is not None:
-            run.settings["name"] = name
+        marks = {"detached": True, MESH: self._engine.mesh_id, "by": spec.by} | ({NAME: spec.name} if spec.name else {})
+        run = replace(run, settings=run.settings | storable(marks))
         copies = await self._choose_copies()
         is_proposed = False
         try:
-            await self._upload(run.run_id, copies, Delta(run, creates=True, parts=[stored], checkpoints=states))
-            total = 0
-            async for part, count in inputs.encode_examples(examples, options.get("limit")):
-                await self._upload(run.run_id, copies, Delta(parts=[part]))
-                total = count
-            total = total if kind == EVALUATION else run.settings["budget"]
-            created_ms = int(run.created * 1000)
-            spec = RunSpec(kind, program, run.settings["metric"], total, name or "", created_ms, run.settings["by"])
+            await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
+            async for delta in deltas:
+                await self._upload(run.run_id, copies, delta)
+            spec = spec if total is None else replace(spec, total=total())
             is_proposed = True
-            await self._mesh.state.propose(CreateRun(run.run_id, spec, copies, budget))
+            await self._mesh.state.propose(CreateRun(run.run_id, spec, copies, budget_usd))
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None
@@ -122,6 +116,28 @@ class Submitter:
                 aborts = (self._mesh.request(one.node, AbortUpload(run.run_id), timeout_s=ABORT_S) for one in copies)
                 await asyncio.gather(*aborts, return_exceptions=True)
             raise
+
+    async def _submit(
+        self,
+        prepared: PreparedRun,
+        more: Mapping[str, Any],
+        budget_usd: float | None,
+        options: Part,
+        examples: Examples,
+    ) -> str:
+        run = new_run(prepared.program, prepared.kind, {**prepared.settings, "by": user_at_host(), **more}, "")
+        settings, count = run.settings, 0
+
+        async def deltas() -> AsyncIterator[Delta]:
+            nonlocal count
+            yield Delta(parts=[options], checkpoints=[] if prepared.state is None else [Checkpoint(0, prepared.state)])
+            async for part, so_far in inputs.encode_examples(examples, settings.get("limit")):
+                count = so_far
+                yield Delta(parts=[part])
+
+        name, created_ms = settings.get(NAME, ""), int(run.created * 1000)
+        spec = RunSpec(run.kind, prepared.program, settings["metric"], 0, name, created_ms, settings["by"])
+        await self.commit(run, spec, budget_usd, deltas(), total=lambda: settings.get(MAX_TRIALS, count))
         return run.run_id
 
     async def _check_format(self) -> None:
@@ -136,11 +152,11 @@ class Submitter:
             if state.machine.format < FORMAT:
                 raise InvalidInput(f"detached runs need a newer meshnode on all voters; upgrade {', '.join(old)}")
 
-    async def _check_program(self, program: str, options: Mapping[str, Any]) -> None:
+    async def _check_program(self, program: str, metric: Metrics, state: bytes | None, tags: Mapping[str, str]) -> None:
         """Have a node build the program and look up the metric, without running either."""
         if not self._placement.candidates():
             raise Unreachable("a detached run needs a node that outlives this process; run `meshnode start`")
-        members, tags = self._mesh.members(), options.get("tags") or {}
+        members = self._mesh.members()
         offered = sorted({name for one in members for name in one.programs if still_offers(one, name, {})})
         if program not in offered:
             hint = did_you_mean(program, offered, end=" ")
@@ -148,25 +164,14 @@ class Submitter:
         if not any(still_offers(one, program, tags) for one in members):
             raise no_eligible_node_error(members, program, tags)
         settings = Settings(
-            metric=options["metric"],
-            state=to_json(options["base"]) if options.get("base") else options.get("state"),
+            metric=metric,
+            state=state,
             tags=tags,
             distributed="auto" if still_offers(self._mesh.me, program, tags) else True,
         )
         with suppress(TimeoutError):
             async with asyncio.timeout(BUILD_S):
                 await BuildOnly(self._mesh, program, [{}], settings).run()
-
-    async def _dry_run(
-        self, kind: str, program: str, examples: Examples, options: dict[str, Any]
-    ) -> tuple[Run, list[Checkpoint]]:
-        """Apply the engine's own validation, and return the run and state that it would have stored."""
-        start = self._engine.evaluate if kind == EVALUATION else self._engine.optimize
-        try:
-            await start(program, [{}] if kind == EVALUATION else examples, runs=_DryRunStore(), **options)
-        except _Validated as validated:
-            return validated.run, validated.checkpoints
-        raise AssertionError("the engine must create its run before it starts")
 
     async def _choose_copies(self) -> tuple[Copy, ...]:
         failure: MeshError = Unreachable("no node can store the run; run `meshnode start`")
@@ -191,26 +196,26 @@ class Submitter:
                 raise StorageError(f"{name} cannot store the run ({error}); fix that and submit again") from None
 
 
-async def _portable(kind: str, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options in a form that does not depend on this process. Raises InvalidInput."""
-    options = {"metric": "exact", **{name: value for name, value in given.items() if value is not None}}
-    (check_metrics if kind == EVALUATION else check_program_and_metric)(program, options["metric"])
-    if not all(isinstance(metric, str) for metric in as_list(options["metric"])):
+def _split_options(
+    declared: type, given: Mapping[str, Any], *, budget_means: str
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the options for the engine, and the `DetachedOptions`, which become settings. Raises InvalidInput."""
+    given = {name: value for name, value in given.items() if value is not None}
+    options = {"metric": "exact"} | validated("a detached run", declared, given, budget_means=budget_means)
+    if any(callable(metric) for metric in as_list(options["metric"])):
         raise InvalidInput("this metric exists only in this process; declare it with @app.metric and give its name")
-    for name in options:
-        if name in _ATTACHED_ONLY or (kind == EVALUATION and name not in (*EVALUATE, "metric", "state")):
-            raise InvalidInput(f"a detached run has no option {name!r}; leave it out")
-    check_options(EVALUATE if kind == EVALUATION else OPTIMIZE, options)
-    if options.get("distributed") is False:
+    if given.get("distributed") is False:
         raise InvalidInput("a detached run can move between nodes, so distributed cannot be false; leave it out")
-    options.pop("total", None)
-    options["pin_variables"] = True
-    if "state" in options:
-        options["state"] = state_as_json(options["state"])
-    if "base" in options:
-        options["base"] = state_as_object(options["base"])
-    if "train" in options:
-        options["train"] = [dict(example) for example in await read_all(options["train"])]
-    if not isinstance(options.get("instructions", ""), str):
-        options["instructions"] = list(options["instructions"])
-    return options
+    settings = {name: value for name in DetachedOptions.__annotations__ if (value := options.pop(name, None))}
+    return options | {"pin_variables": True}, settings
+
+
+def _encode(options: Mapping[str, Any]) -> Part:
+    """Serialize the options that are not part of the run's record."""
+    return inputs.encode_options(
+        {
+            MAX_TRIALS if name == "max_trials" else name: value
+            for name, value in options.items()
+            if name not in ("name", "total", "budget_usd")
+        }
+    )

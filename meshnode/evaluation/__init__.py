@@ -1,6 +1,7 @@
 """Evaluates a program over a dataset, on local workers or across the mesh.
 
-    coordinator        the public API, `evaluate`
+    options, request   declare and validate options, and prepare a run
+    coordinator        runs an evaluation
     dataset, datasets  read examples lazily
     scheduler          assigns examples to nodes, with retries and hedging
     scoring, metrics   turn replies into scored rows: exact, contains, f1, semantic or a custom metric

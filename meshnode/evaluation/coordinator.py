@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, Unpack
 from uuid import uuid4
 
 import msgspec
@@ -30,21 +30,21 @@ from meshnode.evaluation.autosave import autosave_journal
 from meshnode.evaluation.budget import SERVER_FAILING, report_wait_reasons, spent_on, used_up, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, facts_of, measurement_warnings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
-from meshnode.evaluation.journal import PROMOTION, Journal, RunJournal, open_journal
-from meshnode.evaluation.metric_results import Metrics
-from meshnode.evaluation.options import NO_METRIC, EvaluationOptions
+from meshnode.evaluation.journal import Journal, RunJournal, open_journal
+from meshnode.evaluation.options import NO_METRIC, EvaluateOptions
 from meshnode.evaluation.outages import OutageRetries
-from meshnode.evaluation.pinning import PINNED, Pins, require_model
+from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.request import EvaluationRequest, evaluation_request, prepare
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.eligible_nodes import pause_s, require_single_version
+from meshnode.evaluation.scheduler.eligible_nodes import pause_s
 from meshnode.evaluation.scheduler.executor import DROP, HostFailure, PlanExecutor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_timeout_s
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scoring import Scorer
-from meshnode.evaluation.store.runs import NAME, Runs
+from meshnode.evaluation.store.runs import NAME
 from meshnode.evaluation.stored_row import RowMetadata
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskOptions
@@ -62,15 +62,10 @@ LAST_ROWS_S = 60.0  # grace period for in-flight rows once a budget is exhausted
 TRIED_ONCE = "; it is retried only with retry_timeouts"
 
 
-class Settings(EvaluationOptions, frozen=True, kw_only=True):
-    """The shared evaluation options, plus those that only in-process callers can set.
+class Settings(EvaluationRequest, frozen=True, kw_only=True):
+    """A request, plus the settings that only the engine's own callers can give.
 
-    metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool` that
-        this process computes in threads. In a list of them, the first gives the score.
     pinned: the values of the shared variables, if they are pinned.
-    state: the program's state as JSON.
-    tags: only nodes that carry all of them are used.
-    keep_results: False leaves the result without rows, so that any number of examples fits into memory.
     local_slots: how many tasks this process runs at once, if its node does not say.
     window: how far beyond the oldest unfinished example to read, at least.
     seed: seeds the scheduler's random choices.
@@ -78,12 +73,7 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     lane: see `RunTask`.
     """
 
-    metric: Metrics = "exact"
-    state: bytes | None = None
     pinned: Mapping[str, Any] | None = None
-    tags: Mapping[str, str] = msgspec.field(default_factory=dict)
-    task_timeout_s: float = 120.0
-    keep_results: bool = True
     local_slots: int = 8
     run_id: str = ""
     window: int = 1024
@@ -94,57 +84,22 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
 
 
 async def evaluate(
-    mesh: Mesh,
-    program: str,
-    examples: Examples,
-    *,
-    metric: Metrics = "exact",
-    state: bytes | None = None,
-    tags: Mapping[str, str] | None = None,
-    keep_results: bool = True,
-    local: Local | None = None,
-    on_progress: Callable[[Progress], None] | None = None,
-    on_row: Callable[[Row], None] | None = None,
-    run: Journal | str | None = None,
-    runs: Runs | str | None = None,
-    autosave: bool = False,
-    pins: Pins | None = None,
-    **options: Any,
+    mesh: Mesh, program: str, examples: Examples, **options: Unpack[EvaluateOptions]
 ) -> EvaluationResult:
-    """Evaluate a program over all examples. The result has the rows in input order.
+    """Evaluate a program on a bare `Mesh`, without promoted states or pinned variables; see `Node.evaluate`."""
+    return await run_evaluation(mesh, program, examples, evaluation_request(program, options), None)
 
-    examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
-    metric, state, tags, keep_results: see `Settings`. options: see `EvaluationOptions`.
-    local: runs a task on this process's own workers. By default, this node is called over the mesh.
-    on_row: called with each row, in input order. on_progress: called with periodic snapshots. Both are called on
-        the event loop and must not block.
-    runs: a run store or its URL (see `store.open_runs`), in which to save this evaluation.
-    run: the id of a run to resume there, or a custom journal. Finished examples are not repeated.
-    autosave: without `run` and `runs`, save it in the user's store. pins: the source of pinned variables, and
-        of the promoted state, which applies if `state` is None.
 
-    Cancellation also cancels tasks in flight; use `Evaluation` to get partial results.
-
-    Raises InvalidInput (a bad or an empty data set), Unreachable (no node to run it on), UnknownMethod (no such program
-    or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the journal raise.
-    """
-    overrides = EvaluationOptions(**options).overrides()
-    settings = Settings(metric=metric, state=state, tags=tags or {}, keep_results=keep_results, **overrides)
-    if settings.retry_failed and run is None:
-        raise InvalidInput("retry_failed needs the run whose rows failed; pass run=RUN")
-    if settings.same_app:
-        require_single_version(mesh.members(), program)
-    if settings.model is not None and run is None:
-        await require_model(mesh, settings.model)
-    pinned = await pins.variables() if pins and settings.pin_variables and run is None else None
-    given = {NAME: settings.name, "model": settings.model, "limit": settings.limit, PINNED: pinned}
-    given["cache"] = None if settings.cache else False
-    if pins and state is None and run is None and not settings.predictions:
-        promotion = await pins.promotion(program)
-        state, given[PROMOTION] = promotion.state, promotion.version or None
-    more = {name: value for name, value in given.items() if value is not None}
+async def run_evaluation(
+    mesh: Mesh, program: str, examples: Examples, request: EvaluationRequest, pins: Pins | None
+) -> EvaluationResult:
+    """Prepare a request, open its run, and evaluate the examples that have no row yet."""
+    prepared = await prepare(mesh, program, request, pins)
+    run, runs, metric, state = request.run, request.runs, request.metric, prepared.state
+    more, pinned = prepared.settings, prepared.details.get(PINNED)
+    settings = Settings(**msgspec.structs.asdict(request))
     async with AsyncExitStack() as stack:
-        if autosave and run is None and runs is None:
+        if request.keep and run is None and runs is None:
             run = await stack.enter_async_context(autosave_journal(program, metric=metric, state=state, more=more))
         opening = open_journal(run, runs, program, metric=metric, state=state, more=more)
         journal = await stack.enter_async_context(opening)
@@ -155,9 +110,16 @@ async def evaluate(
             pinned = await pins.variables()
         run_id = uuid4().hex if journal is None else journal.run_id
         settings = replace_in(settings, run_id=run_id, state=state, pinned=pinned)
-        await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget))
+        await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget_usd))
         result = await Evaluation(
-            mesh, program, examples, settings, local=local, on_progress=on_progress, on_row=on_row, run=journal
+            mesh,
+            program,
+            examples,
+            settings,
+            local=request.local,
+            on_progress=request.on_progress,
+            on_row=request.on_row,
+            run=journal,
         ).run()
     for warning in measurement_warnings(result.summary()):
         log.warning(warning)

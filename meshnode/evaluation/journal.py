@@ -8,7 +8,6 @@ SIGKILL.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -16,10 +15,14 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from channels.text import readable
 from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import AppError, InvalidInput, TooLarge, UnknownMethod
-from meshnode.evaluation.metric_results import Metrics, as_list
+from meshnode.evaluation.metric_results import Metrics
+from meshnode.evaluation.request import KIND as KIND
+from meshnode.evaluation.request import METRICS as METRICS
+from meshnode.evaluation.request import PROMOTION
+from meshnode.evaluation.request import metric_settings as metric_settings
+from meshnode.evaluation.request import run_settings as run_settings
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
@@ -28,9 +31,6 @@ from meshnode.evaluation.stored_row import RowMetadata, to_finished, to_row
 
 T = TypeVar("T")
 
-KIND = "evaluation"
-METRICS = "metrics"  # the setting that lists the metrics, if there are several
-PROMOTION = "promotion"  # the setting that holds the promoted version, if the run was given no state
 PAGE = 500
 SPAN = 1 << 32  # maximum rows per evaluation
 
@@ -266,17 +266,3 @@ async def open_journal(
             await asyncio.to_thread(delete_if_empty, store, journal.run_id)
         if store is not runs:
             await asyncio.to_thread(store.close)
-
-
-def metric_settings(metric: Metrics) -> dict[str, Any]:
-    """Return the run settings that name its metrics."""
-    names = [
-        one if isinstance(one, str) else f"{one.__module__}.{getattr(one, '__qualname__', 'metric')}"
-        for one in as_list(metric)
-    ]
-    return {"metric": names[0]} | ({METRICS: [readable(name) for name in names]} if len(names) > 1 else {})
-
-
-def run_settings(metric: Metrics, state: bytes | None) -> dict[str, Any]:
-    """Return the run settings that a resumed run must repeat."""
-    return {**metric_settings(metric), "state": None if state is None else hashlib.sha256(state).hexdigest()[:16]}

@@ -1,18 +1,22 @@
-"""Validates the program, metric and options passed to `run`, `evaluate` and `optimize`.
+"""Declares the options of runs: their names, types and validation rules. Their defaults are in `request`.
 
-Invalid arguments are rejected here with advice. Later they would fail to serialize or be misinterpreted.
+The same declarations type the public methods, validate their arguments and decode the HTTP API's JSON. Invalid
+arguments are rejected here with advice. Later they would fail to serialize or be misinterpreted.
 """
-
-from __future__ import annotations
 
 import re
 import reprlib
-from collections.abc import Callable, Iterable, Mapping
-from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsIndex, get_type_hints
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import cache
+from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsIndex, TypedDict, get_args
 
 import msgspec
 
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.metric_results import Metrics
+from meshnode.evaluation.results import Progress, Row
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.store.runs import Runs
 from meshnode.programs.adapters import adapter_for
 
 #: The metric name of a run that only collects predictions. Its rows score 0.
@@ -24,13 +28,15 @@ def is_run_name(given: Any) -> bool:
     return isinstance(given, str) and given != "last" and re.fullmatch(r"\w[\w.-]{0,63}", given) is not None
 
 
-class _Rule(NamedTuple):
+class Rule(NamedTuple):
+    """An option's check, and a description of the values that pass it."""
+
     fits: Callable[[Any], bool]
     wanted: str
 
-    def or_none(self) -> _Rule:
+    def or_none(self) -> "Rule":
         """Return a version of this rule that also accepts None."""
-        return _Rule(lambda given: given is None or self.fits(given), self.wanted)
+        return Rule(lambda given: given is None or self.fits(given), self.wanted)
 
 
 def _are_tags(given: Any) -> bool:
@@ -45,99 +51,158 @@ def _are_texts(given: Any) -> bool:
     return given is None or (isinstance(given, Iterable) and not isinstance(given, bytes))  # do not consume an iterator
 
 
-_FLAG = _Rule(lambda given: not isinstance(given, str), "True or False")  # the string "no" would be truthy
-_FUNCTION = _Rule(callable, "a function").or_none()
-_NUMBER = _Rule(lambda given: isinstance(given, SupportsFloat), "a number")
-_INTEGER = _Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
-_COUNT = _Rule(lambda given: isinstance(given, int) and given > 0, "an integer above 0")
-_NAME = _Rule(is_run_name, "1 to 64 letters, digits, '.', '_' or '-', other than 'last'")
-_MODEL = _Rule(lambda given: isinstance(given, str) and given != "", "the name of a mesh model")
-_SECONDS = _Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
-_DISTRIBUTED = _Rule(
+FLAG = Rule(lambda given: not isinstance(given, str), "True or False")  # the string "no" would be truthy
+FUNCTION = Rule(callable, "a function").or_none()
+NUMBER = Rule(lambda given: isinstance(given, SupportsFloat), "a number")
+INTEGER = Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
+STRINGS = Rule(_are_texts, "a list of strings")
+SECONDS = Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
+_COUNT = Rule(lambda given: isinstance(given, int) and given > 0, "an integer above 0")
+_NAME = Rule(is_run_name, "1 to 64 letters, digits, '.', '_' or '-', other than 'last'")
+_MODEL = Rule(lambda given: isinstance(given, str) and given != "", "the name of a mesh model")
+_TAGS = Rule(_are_tags, "a dict of strings, such as {'zone': 'a'}")
+_STORE = Rule(lambda given: isinstance(given, str) or hasattr(given, "create_run"), "the URL of a store")
+_RUN = Rule(lambda given: isinstance(given, str) or hasattr(given, "run_id"), "the id of a run")
+_DISTRIBUTED = Rule(
     lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
 )
 
 
-class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Evaluation options shared by the Python API, POST /evaluate and `meshnode eval`, with their validation rules.
+class RunOptions(TypedDict, total=False):
+    """The options of every evaluation and optimisation, attached or detached. All are JSON values.
 
     distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires a
         peer. False runs locally only.
+    tags: only nodes that carry all of them are used.
     task_timeout_s: the timeout for one example; by default, the node's setting.
+    name: a name to use instead of the run's id.
+    budget_usd: the spending limit on the mesh's models, for the run's whole life. Finished work is kept.
+    pin_variables: keep the values that the shared variables have at the start.
+    wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving up.
+    """
+
+    distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED]
+    tags: Annotated[Mapping[str, str] | None, _TAGS]
+    task_timeout_s: Annotated[Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None, SECONDS]
+    name: Annotated[str | None, _NAME.or_none()]
+    budget_usd: Annotated[float | None, NUMBER.or_none()]
+    pin_variables: Annotated[bool, FLAG]
+    wait_out_outages: Annotated[bool, FLAG]
+
+
+class AttachedOptions(TypedDict, total=False):
+    """The options of runs that the calling process coordinates.
+
+    runs: a run store or its URL (see `store.open_runs`), in which to save the run.
+    run: the id or name of a run to resume there, with the same settings. Finished work is not repeated. An evaluation
+        also accepts a custom `Journal`.
+    keep: without `run` and `runs`, save the run in the user's store, where old runs are pruned automatically.
+    """
+
+    runs: Annotated[Runs | str | None, _STORE.or_none()]
+    run: Annotated[Any, _RUN.or_none()]
+    keep: Annotated[bool, FLAG]
+
+
+class DetachedOptions(TypedDict, total=False):
+    """The options of runs that the mesh coordinates. All are JSON values.
+
+    by: who submitted the run; by default, USER@HOST.
+    """
+
+    by: str | None
+
+
+class EvaluationOptions(RunOptions, total=False):
+    """The options of every evaluation. All are JSON values.
+
     retry_timeouts: retry a timed-out example on other nodes.
     same_app: refuse to start while nodes run different code for the program.
     total: the number of examples, for progress reports when they cannot be counted.
-    budget: the spending limit on the mesh's models, in dollars. Rows finished before it is reached are kept.
-    retry_failed: when resuming, run the failed rows again and replace them.
-    wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving up.
-    name: a name to use instead of the run's id.
     model: the mesh model that gets the program's chat requests, whichever model they name.
     limit: evaluate only this many examples from the start.
     cache: False bypasses the response caches of DSPy and the gateway.
-    pin_variables: keep the values that the shared variables have at the start.
     predictions: each input holds an "example" and its "prediction", which is scored without calling the program.
+    budget: an alias of `budget_usd`.
     """
 
-    distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED] = "auto"
-    task_timeout_s: Annotated[Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None, _SECONDS] = None
-    retry_timeouts: Annotated[bool, _FLAG] = False
-    same_app: Annotated[bool, _FLAG] = False
-    total: Annotated[int | None, _INTEGER.or_none()] = None
-    budget: Annotated[float | None, _NUMBER.or_none()] = None
-    retry_failed: Annotated[bool, _FLAG] = False
-    wait_out_outages: Annotated[bool, _FLAG] = False
-    name: Annotated[str | None, _NAME.or_none()] = None
-    model: Annotated[str | None, _MODEL.or_none()] = None
-    limit: Annotated[int | None, _COUNT.or_none()] = None
-    cache: Annotated[bool, _FLAG] = True
-    pin_variables: Annotated[bool, _FLAG] = False
-    predictions: Annotated[bool, _FLAG] = False
-
-    def overrides(self) -> dict[str, Any]:
-        """Return the shared options that differ from their defaults, as keyword arguments."""
-        defaults = msgspec.structs.asdict(EvaluationOptions())
-        return {name: value for name, default in defaults.items() if (value := getattr(self, name)) != default}
+    retry_timeouts: Annotated[bool, FLAG]
+    same_app: Annotated[bool, FLAG]
+    total: Annotated[int | None, INTEGER.or_none()]
+    model: Annotated[str | None, _MODEL.or_none()]
+    limit: Annotated[int | None, _COUNT.or_none()]
+    cache: Annotated[bool, FLAG]
+    predictions: Annotated[bool, FLAG]
+    budget: Annotated[float | None, NUMBER.or_none()]
 
 
-_COMMON = {
-    "distributed": _DISTRIBUTED,
-    "keep": _FLAG,
-    "on_progress": _FUNCTION,
-    "runs": _Rule(lambda given: isinstance(given, str) or hasattr(given, "create_run"), "the URL of a store").or_none(),
-    "tags": _Rule(_are_tags, "a dict of strings, such as {'zone': 'a'}"),
-    "task_timeout_s": _SECONDS,
-    "timeout_s": _SECONDS,
-}
-#: Separate rules for `evaluate` and `optimize`, because some options differ in meaning.
-EVALUATE: Mapping[str, _Rule] = {
-    **_COMMON,
-    **{name: hint.__metadata__[0] for name, hint in get_type_hints(EvaluationOptions, include_extras=True).items()},
-    "keep_results": _FLAG,
-    "on_row": _FUNCTION,
-    "run": _Rule(lambda given: isinstance(given, str) or hasattr(given, "run_id"), "the id of a run").or_none(),
-}
-OPTIMIZE: Mapping[str, _Rule] = {
-    **_COMMON,
-    "budget": _INTEGER,
-    "budget_usd": _NUMBER.or_none(),
-    "checkpoint_every": _INTEGER,
-    "instructions": _Rule(_are_texts, "a list of strings"),
-    "max_demos": _INTEGER,
-    "on_run": _FUNCTION,
-    "name": _NAME.or_none(),
-    "parallel": _INTEGER.or_none(),
-    "pin_variables": _FLAG,
-    "rate": _NUMBER.or_none(),
-    "threshold": _NUMBER,
-}
+class EvaluateOptions(EvaluationOptions, AttachedOptions, total=False):
+    """The options of `evaluate`.
+
+    metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool` that
+        this process computes in threads. In a list of them, the first gives the score.
+    state: the program's state, as a dict, JSON bytes, a file or a compiled DSPy program; by default, the promoted one.
+    retry_failed: when resuming, run the failed rows again and replace them.
+    keep_results: False leaves the result without rows, so that any number of examples fits into memory.
+    on_row: called with each row, in input order. on_progress: called with periodic snapshots. Both are called on
+        the event loop and must not block.
+    local: runs a task on this process's own workers. By default, this node is called over the mesh.
+    """
+
+    metric: Metrics
+    state: Any
+    retry_failed: Annotated[bool, FLAG]
+    keep_results: Annotated[bool, FLAG]
+    on_row: Annotated[Callable[[Row], None] | None, FUNCTION]
+    on_progress: Annotated[Callable[[Progress], None] | None, FUNCTION]
+    local: Callable[[RunTask], Awaitable[TaskReply]] | None
 
 
-def check_options(rules: Mapping[str, _Rule], options: Mapping[str, Any]) -> None:
-    """Raise InvalidInput for the first invalid option. Options without a rule are ignored."""
+class DetachedEvaluateOptions(EvaluationOptions, DetachedOptions, total=False):
+    """The options of `detached.evaluate`. metric, state: as for `evaluate`, but metrics are given by name."""
+
+    metric: str | Sequence[str]
+    state: Any
+
+
+def check_options(declared: type, options: Mapping[str, Any]) -> None:
+    """Raise InvalidInput for the first option that breaks its rule in a TypedDict. Other options are ignored."""
+    rules = _rules(declared)
     for name, given in options.items():
-        if (rule := rules.get(name)) is not None and not rule.fits(given):
-            description = " ".join(reprlib.repr(given).split())
-            raise InvalidInput(f"{name} is {description}; give {rule.wanted}, or leave it out")
+        if name in rules:
+            check_option(name, given, rules[name])
+
+
+def check_option(name: str, given: Any, rule: Rule) -> None:
+    """Raise InvalidInput if a value breaks the rule."""
+    if not rule.fits(given):
+        description = " ".join(reprlib.repr(given).split())
+        raise InvalidInput(f"{name} is {description}; give {rule.wanted}, or leave it out")
+
+
+def validated(method: str, declared: type, options: Mapping[str, Any], *, budget_means: str) -> dict[str, Any]:
+    """Check all options of a method, and return them with the alias `budget` renamed. Raises InvalidInput."""
+    if unknown := options.keys() - declared.__annotations__.keys():
+        known = ", ".join(sorted(declared.__annotations__.keys() - {"budget"}))
+        raise InvalidInput(f"{method} has no option {min(unknown)!r}; it has {known}")
+    check_options(declared, options)
+    found = dict(options)
+    if "budget" in found:
+        found[budget_means] = resolve_budget_alias(budget_means, found.get(budget_means), found.pop("budget"))
+    return found
+
+
+def resolve_budget_alias(name: str, value: Any, budget: Any) -> Any:
+    """Return an option's value, given by its name or as `budget`. Raises InvalidInput if the two conflict."""
+    if value is not None and budget is not None and value != budget:
+        raise InvalidInput(f"budget is an alias of {name} here, but the two differ; give only {name}")
+    return budget if value is None else value
+
+
+@cache
+def _rules(declared: type) -> dict[str, Rule]:
+    hints = declared.__annotations__.items()
+    return {name: one for name, hint in hints for one in get_args(hint) if isinstance(one, Rule)}
 
 
 def check_metrics(program: Any, metrics: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from dataclasses import asdict
 from typing import Any
 
 from meshnode.core.serialization import unpack
@@ -33,6 +34,11 @@ class Pins:
         await context.ready()
         session = context.task_fields().get("variables")
         return self._variables.all() | (unpack(session) if session else {})
+
+    def described(self) -> list[dict[str, Any]]:
+        """Describe the app's variables, followed by the mesh's, which take precedence."""
+        declared = [{"type": one.kind, **asdict(one)} for one in self._variables.declared.values()]
+        return [*declared, *self._variables.describe()]
 
     async def promotion(self, program: str) -> Promotion:
         """Return a program's promoted version."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.coordinator import TRIED_ONCE, Evaluation, Settings
 from meshnode.evaluation.dataset import fields_of
-from meshnode.evaluation.options import EVALUATE, check_options, check_program_and_metric
+from meshnode.evaluation.options import SECONDS, RunOptions, check_option, check_options, check_program_and_metric
 from meshnode.evaluation.promoted_state import current_promotion
 from meshnode.evaluation.scheduler.effects import Fail, Send
 from meshnode.evaluation.scheduler.executor import HostFailure
@@ -74,7 +74,8 @@ async def call_program(
     program did not finish, the RemoteError's `__cause__` is the MeshError that says why.
     """
     check_program_and_metric(program, _unscored)
-    check_options(EVALUATE, {"distributed": distributed, "tags": tags, "timeout_s": timeout_s})
+    check_options(RunOptions, {"distributed": distributed, "tags": tags})
+    check_option("timeout_s", timeout_s, SECONDS)
     if (fields := fields_of(inputs)) is None:  # a string would be read as the path of a data file
         raise InvalidInput(
             f"the inputs of {program!r} are a {type(inputs).__name__}; give them by name: {{'question': 'Why?'}}"

@@ -6,13 +6,12 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from importlib import import_module
-from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import msgspec
 import structlog
@@ -20,6 +19,8 @@ import structlog
 from meshnode.core.config.node import Config
 from meshnode.detached.blocking_api import BlockingDetachedRuns
 from meshnode.errors import AppError, Closed, InvalidInput
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.store.remote import RemoteRuns
@@ -30,6 +31,7 @@ from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
+from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
@@ -41,8 +43,7 @@ from meshnode.workers.deploy.version_check import warn_of_version_mismatch
 from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
 
 if TYPE_CHECKING:
-    from meshnode.evaluation.metric_results import Metrics
-    from meshnode.evaluation.results import EvaluationResult, Progress
+    from meshnode.evaluation.results import EvaluationResult
     from meshnode.integrations.dspy.cache_setup import SharedCache
     from meshnode.integrations.dspy.consensus import DemoConsensus
     from meshnode.integrations.dspy.link import Link
@@ -148,7 +149,7 @@ class BlockingMesh:
         """Return a session for use in a `with` block.
 
         With `run`, it records each forward call of remote DSPy programs, so a rerun repeats none. `runs` is the store,
-        as for `storage.open_runs`; the default is the user's store. `budget_usd` caps all its requests to mesh models.
+        as for `evaluate`; the default is the user's store. `budget_usd` caps all its requests to mesh models.
 
         Without `run`, it works like `Node.session`: its variables are removed when it ends.
         """
@@ -187,27 +188,14 @@ class BlockingMesh:
         """Call a peer's tool; see `Node.call_tool`."""
         return self._run(self._node.call_tool(peer, name, args, timeout_s=timeout_s))
 
-    def evaluate(
-        self,
-        program: str,
-        examples: Iterable[Any] | AsyncIterator[Any] | str | Path,
-        *,
-        metric: Metrics = "exact",
-        distributed: bool | Literal["auto"] = "auto",
-        on_progress: Callable[[Progress], None] | None = None,
-        **options: Any,
-    ) -> EvaluationResult:
+    def evaluate(self, program: str, examples: Examples, **options: Unpack[EvaluateOptions]) -> EvaluationResult:
         """Evaluate a program over the mesh and wait for the result; see `Node.evaluate`.
 
         `on_progress` is called on the node's thread. If every example failed, the log has the first one's error.
         """
         self._warn_of_version(program)
         self._warn_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))")
-        result = self._run(
-            self._node.evaluate(
-                program, examples, metric=metric, distributed=distributed, on_progress=on_progress, **options
-            )
-        )
+        result = self._run(self._node.evaluate(program, examples, **options))
         if result.failed == result.examples and result.results and (error := result.results[0].error) is not None:
             # Otherwise a script would print a score of 0.0 with no explanation.
             log.warning(f"every example of {program!r} failed", first=f"{error.type}: {error.message}")
@@ -315,9 +303,7 @@ class BlockingMesh:
                 raise
             raise AppError("DSPy is not installed here; pip install 'meshnode[dspy]'") from None
 
-    def optimize(
-        self, program: str, examples: Iterable[Any] | AsyncIterator[Any] | str | Path, **options: Any
-    ) -> OptimisationResult:
+    def optimize(self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]) -> OptimisationResult:
         """Look for the best state of a program and wait for the result; see `Node.optimize`."""
         self._warn_of_version(program)
         self._warn_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)")

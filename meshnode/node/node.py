@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
-from contextlib import AsyncExitStack
-from dataclasses import asdict
-from pathlib import Path
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+from contextlib import AsyncExitStack, contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 import structlog
+from msgspec.structs import replace
 
 from consensus.machines import formats
 from meshnode.core.config.node import Config
@@ -29,11 +28,11 @@ from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.active_runs import ActiveEvaluations
-from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.metric_results import Metrics
-from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_metrics, check_options, check_program_and_metric
+from meshnode.evaluation.coordinator import run_evaluation
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
-from meshnode.evaluation.state_loading import state_as_json
+from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
@@ -47,11 +46,11 @@ from meshnode.node.facade import NodeMesh
 from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.member_directory import MemberDirectory
-from meshnode.optimisation.optimizer import optimize
+from meshnode.optimisation.optimizer import run_optimisation
+from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.promotion import Programs
-from meshnode.optimisation.search_space import by_name, domains
+from meshnode.optimisation.request import optimisation_request
 from meshnode.programs.app import check_app
-from meshnode.programs.state_validation import check_values
 from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
@@ -62,7 +61,7 @@ from meshnode.workers.deploy.initial_app import load_accepted
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.detached.api import DetachedRuns
-    from meshnode.evaluation.results import EvaluationResult, Progress
+    from meshnode.evaluation.results import EvaluationResult
     from meshnode.models.service import Models
     from meshnode.optimisation.demos import Demos
     from meshnode.optimisation.results import OptimisationResult
@@ -397,74 +396,40 @@ class Node:
         """
         return await call_tool(self.mesh, peer, name, args, timeout_s=timeout_s)
 
-    async def evaluate(
-        self,
-        program: str,
-        examples: Iterable[Any] | AsyncIterator[Any] | str | Path,
-        *,
-        metric: Metrics = "exact",
-        distributed: bool | Literal["auto"] = "auto",
-        on_progress: Callable[[Progress], None] | None = None,
-        keep: bool = True,
-        **options: Any,
-    ) -> EvaluationResult:
+    async def evaluate(self, program: str, examples: Examples, **options: Unpack[EvaluateOptions]) -> EvaluationResult:
         """Run every example through a program, on the mesh or locally, and score the predictions.
 
-        See `meshnode.evaluation.coordinator.evaluate` for the options, result and errors. An example that times out is
-        a failed row; `retry_timeouts=True` retries it on other nodes first. keep: save the rows for the dashboard,
-        `meshnode runs` and `meshnode.runs`; old runs are pruned automatically.
+        examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
+        options: see `meshnode.EvaluateOptions`.
+
+        The result has the rows in input order. An example that times out is a failed row. Cancellation also cancels
+        tasks in flight.
+
+        Raises InvalidInput (a bad option or data set), Unreachable (no node to run it on), UnknownMethod (no such
+        program or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the
+        run store raise.
         """
-        if self._left.is_set():
-            raise Closed("this node is leaving; use another node")
-        check_metrics(program, metric)
-        check_options(EVALUATE, {"distributed": distributed, "on_progress": on_progress, "keep": keep, **options})
-        if (state := options.get("state")) is not None:
-            options["state"] = state = state_as_json(state)
-            check_values(state, self._described())
-        async with AsyncExitStack() as scope:
-            note = scope.enter_context(self.active_evaluations.watch(program, on_progress))
-            scope.enter_context(within(self.spans, f"evaluate {program}"))
-            scope.enter_context(self._failed_writes.active())
-            scope.enter_context(runs_in_mesh(self.mesh_id))
-            return await evaluate(
-                self.mesh,
-                program,
-                examples,
-                metric=metric,
-                distributed=distributed,
-                on_progress=note,
-                autosave=keep,
-                pins=Pins(self.mesh, self.variables),
-                **{"task_timeout_s": self._task_timeout(program), "retry_timeouts": False, **options},
-            )
+        request = evaluation_request(program, self._with_defaults(program, options))
+        with (
+            self.active_evaluations.watch(program, request.on_progress) as note,
+            self._run_scope(f"evaluate {program}"),
+        ):
+            request = replace(request, on_progress=note)
+            return await run_evaluation(self.mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def optimize(
-        self,
-        program: str,
-        examples: Iterable[Any] | AsyncIterator[Any] | str | Path,
-        *,
-        variables: Mapping[str, Any] | Iterable[str] = (),
-        keep: bool = True,
-        **options: Any,
+        self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
     ) -> OptimisationResult:
         """Look for the state with which a program scores best: instructions, demos, variables.
 
-        variables: the names of shared variables to vary within their rules, or a mapping of each name to a list of
-            values.
-        keep: keep the trials and their rows in the user's store, as `evaluate` does.
+        examples: the data that candidates are scored on. options: see `meshnode.OptimizeOptions`.
 
-        See `meshnode.optimisation.optimizer.optimize` for the options, the result and the errors.
+        Raises InvalidInput (nothing to vary, unknown strategy), MeshError if every example fails because of a missing
+        key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
         """
-        if self._left.is_set():
-            raise Closed("this node is leaving; use another node")
-        check_program_and_metric(program, options.get("metric", "exact"))
-        check_options(OPTIMIZE, {"keep": keep, **options})
-        if wanted := by_name(variables):
-            await self.variables.state.synced()
-        given, pins = domains(wanted, self._described()), Pins(self.mesh, self.variables)
-        options = {"task_timeout_s": self._task_timeout(program), **options}
-        with within(self.spans, f"optimize {program}"), self._failed_writes.active(), runs_in_mesh(self.mesh_id):
-            return await optimize(self.mesh, program, examples, variables=given, keep=keep, pins=pins, **options)
+        request = optimisation_request(program, self._with_defaults(program, options))
+        with self._run_scope(f"optimize {program}"):
+            return await run_optimisation(self.mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""
@@ -475,15 +440,21 @@ class Node:
             )
         return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
+    def _with_defaults(self, program: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Add this node's defaults to a run's options. Raises Closed if the node is leaving."""
+        if self._left.is_set():
+            raise Closed("this node is leaving; use another node")
+        return {"keep": True, "task_timeout_s": self._task_timeout(str(program)), **options}
+
     def _task_timeout(self, program: str) -> float:
         """Return the default task timeout: the program's own, or else the configured one."""
         declared = self.app.time_limits.get(program) if self.app is not None else None
         return (declared.timeout_s if declared is not None else None) or self.config.task_timeout_s
 
-    def _described(self) -> list[dict[str, Any]]:
-        """Describe the app's variables, followed by the mesh's, which take precedence."""
-        declared = [{"type": one.kind, **asdict(one)} for one in self.variables.declared.values()]
-        return [*declared, *self.variables.describe()]
+    @contextmanager
+    def _run_scope(self, span: str) -> Iterator[None]:
+        with within(self.spans, span), self._failed_writes.active(), runs_in_mesh(self.mesh_id):
+            yield
 
     def _secured(self) -> MeshSecurity:
         secured = self._running().secured

@@ -7,160 +7,64 @@ strategy -> candidates -> evaluations (`parallel` at a time, rate limited) -> tr
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import random
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import replace
+from typing import Any, Unpack
 from uuid import uuid4
 
 import msgspec
-import structlog
 
-from meshnode.core.serialization import pack
 from meshnode.core.task_context import scored_run
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
-from meshnode.evaluation.budget import account_of_run, budget_limit, used_up, within_budget
+from meshnode.evaluation.budget import account_of_run, used_up, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Evaluation, Settings
-from meshnode.evaluation.dataset import Examples, read_all
-from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
-from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
-from meshnode.evaluation.state_loading import state_as_object
-from meshnode.evaluation.store.runs import NAME, Runs
 from meshnode.mesh import Mesh
-from meshnode.optimisation import registry
 from meshnode.optimisation.autosave import open_history
-from meshnode.optimisation.base_state import default_base
 from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
 from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
+from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.rate_limiter import RunRateLimiter
+from meshnode.optimisation.request import OptimisationRequest, optimisation_request, prepare
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
-from meshnode.optimisation.search_space import Candidate, Domain, Space, State, Trial, best_of, digest
-from meshnode.optimisation.state_precheck import takes_state
+from meshnode.optimisation.search_space import Candidate, Space, Trial, best_of, digest
 from meshnode.optimisation.strategies import Strategy
 from meshnode.programs.state_validation import TAKES_NONE
 from meshnode.recovery import Severity, category_of_name
 
-log = structlog.get_logger("meshnode.optimisation")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Plan:
-    """Optimisation settings.
-
-    budget: the number of candidates to try, including the base.
-    budget_usd: the limit on all its requests to mesh models. Once reached, the best state so far is the result.
-    parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all workers.
-    rate: total program runs per second, including retries; None for no limit.
-    threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
-    seed: seeds all random choices.
-    options: passed to the strategy.
-    name, pin_variables: as for an evaluation.
-    """
-
-    strategy: str = "random"
-    metric: str | Metric = "exact"
-    budget: int = 20
-    budget_usd: float | None = None
-    parallel: int | None = None
-    rate: float | None = None
-    threshold: float = 1.0
-    seed: int = 0
-    options: Mapping[str, Any] = field(default_factory=dict)
-    distributed: Distributed = "auto"
-    tags: Mapping[str, str] = field(default_factory=dict)
-    task_timeout_s: float = 120.0
-    checkpoint_every: int = 5
-    name: str | None = None
-    pin_variables: bool = False
-    wait_out_outages: bool = False
-
 
 async def optimize(
-    mesh: Mesh,
-    program: str,
-    examples: Examples,
-    *,
-    train: Examples | None = None,
-    max_demos: int = 8,
-    instructions: Sequence[str] = (),
-    variables: Mapping[str, Domain] | None = None,
-    base: Any = None,
-    on_progress: Callable[[OptimisationProgress], None] | None = None,
-    on_run: Callable[[str], None] | None = None,
-    run: str | None = None,
-    runs: Runs | str | None = None,
-    keep: bool = False,
-    pins: Pins | None = None,
-    **settings: Any,
+    mesh: Mesh, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
 ) -> OptimisationResult:
-    """Search for the program state with the best score. `settings` are the fields of `Plan`.
+    """Optimise a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
+    return await run_optimisation(mesh, program, examples, optimisation_request(program, options), None)
 
-    examples: the data that candidates are scored on.
-    train: labelled examples for demos. Defaults to a seeded half of `examples`, which is then excluded from scoring.
-    max_demos: the maximum per candidate; 0 for none.
-    instructions: alternatives to choose among.
-    variables: maps names to `OneOf` or `Range`.
-    base: the initial state; by default, the promoted one. A resumed run keeps its own.
-    runs: the run store or its URL.
-    run: the id of a run to resume with the same settings. Finished work survives cancellation and is not repeated.
-    keep: autosave to the user's default store if neither `run` nor `runs` is given.
-    on_run: called with the id of a saved run before it starts.
-    pins: the source of pinned variables.
 
-    Raises InvalidInput (nothing to vary, bad data, unknown strategy), MeshError if every example fails because of a
-    missing key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
-    """
-    if unknown := settings.keys() - Plan.__dataclass_fields__.keys():
-        known = sorted({*Plan.__dataclass_fields__, *(optimize.__kwdefaults__ or {})})
-        raise InvalidInput(f"optimize has no option {min(unknown)!r}; it has {', '.join(known)}")
-    plan = Plan(**{**settings, "tags": settings.get("tags") or {}})
-    if plan.budget < 1 or (plan.parallel is not None and plan.parallel < 1) or plan.checkpoint_every < 1:
-        raise InvalidInput("budget, parallel and checkpoint_every must be 1 or more")
-    instructions = (instructions,) if isinstance(instructions, str) else tuple(instructions or ())
-    if plan.budget_usd is not None:
-        budget_limit("", plan.budget_usd)
-    base = _as_json(await default_base(mesh, program, run, runs) if base is None else state_as_object(base))
-    scored = await read_all(examples)
-    if not scored:
-        raise InvalidInput("the data set is empty; give at least one example")
-    if variables and (max_demos > 0 or instructions) and not await _takes_state(mesh, program, plan):
-        if instructions:
-            log.warning(f"program {program!r} takes no instructions, so only variables are tried")
-        train, max_demos, instructions = None, 0, ()
-    training = await read_all(train) if train is not None else []
-    if train is None and max_demos > 0:
-        scored, training = _split(scored, plan.seed)
-    space = Space(
-        base=base,
-        demos=training,
-        max_demos=max_demos,
-        instructions=instructions,
-        variables=dict(variables or {}),
+async def run_optimisation(
+    mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
+) -> OptimisationResult:
+    """Prepare a request, open its run, and try the candidates that have no score yet."""
+    search = await prepare(mesh, program, examples, request, pins)
+    settings = search.run.settings if request.run is None else search.run.identity
+    opening = open_history(
+        request.run, request.runs, program, settings, every=request.checkpoint_every, keep=request.keep
     )
-    if not space.axes:
-        raise InvalidInput("nothing to optimise: allow demos (max_demos), or give instructions or variables to try")
-    strategy = registry.make(plan.strategy, space, random.Random(plan.seed), plan.options)
-    description = {**_resume_settings(plan, space), "examples": _digest(scored), "train": _digest(training)}
-    pinned: Mapping[str, Any] | None = await pins.variables() if pins and plan.pin_variables and run is None else None
-    if run is None:
-        description |= {key: value for key, value in ((NAME, plan.name), (PINNED, pinned)) if value is not None}
-    async with open_history(run, runs, program, description, every=plan.checkpoint_every, keep=keep) as history:
-        if on_run is not None and history is not None:
-            on_run(history.run_id)
-        pinned = pinned if history is None else history.pinned
-        if pins and plan.pin_variables and pinned is None:
+    async with opening as history:
+        if request.on_run is not None and history is not None:
+            request.on_run(history.run_id)
+        pinned = search.run.details.get(PINNED) if history is None else history.pinned
+        if pins and request.pin_variables and pinned is None:
             pinned = await pins.variables()
-        optimizer = Optimizer(mesh, program, scored, space, plan, history, on_progress=on_progress, pinned=pinned)
-        return await optimizer.run(strategy)
+        optimizer = Optimizer(mesh, program, search.examples, search.space, request, history, pinned=pinned)
+        return await optimizer.run(search.strategy)
 
 
 class Optimizer:
@@ -172,10 +76,9 @@ class Optimizer:
         program: str,
         examples: Sequence[Mapping[str, Any]],
         space: Space,
-        plan: Plan,
+        plan: OptimisationRequest,
         history: History | None = None,
         *,
-        on_progress: Callable[[OptimisationProgress], None] | None = None,
         pinned: Mapping[str, Any] | None = None,
     ) -> None:
         self._pinned = pinned
@@ -186,7 +89,7 @@ class Optimizer:
         self._space = space
         self._plan = plan
         self._history = history
-        self._on_progress = on_progress
+        self._on_progress = plan.on_progress
         self._pace = RunRateLimiter(plan.rate) if plan.rate is not None else None
         self._scores: dict[str, Trial] = {}  # by the state's digest
         self._evaluated = 0
@@ -224,7 +127,7 @@ class Optimizer:
             if self._budget_error is not None:
                 return
             strategy.learn(trials)
-            candidates = list(strategy.propose())[: self._plan.budget - len(self.done)]
+            candidates = list(strategy.propose())[: self._plan.max_trials - len(self.done)]
 
     def result(self) -> OptimisationResult:
         """Return the result so far. Requires the base trial to have finished."""
@@ -391,7 +294,7 @@ class Optimizer:
             self._on_progress(
                 OptimisationProgress(
                     done=len(self.done),
-                    budget=self._plan.budget,
+                    budget=self._plan.max_trials,
                     best=so_far.best,
                     score=so_far.score,
                     base_score=so_far.base_score,
@@ -406,54 +309,6 @@ class Optimizer:
 def _repeat(number: int, candidate: Candidate, same: Trial) -> Trial:
     note = f"{candidate.note}, as {same.number}".lstrip(", ")
     return msgspec.structs.replace(same, number=number, candidate=msgspec.structs.replace(candidate, note=note))
-
-
-def _as_json(base: State) -> dict[str, Any]:
-    try:
-        digest(base)
-    except (TypeError, msgspec.MsgspecError) as error:
-        raise InvalidInput(f"base: a state must be JSON-serializable, with string keys ({error})") from None
-    return dict(base)
-
-
-async def _takes_state(mesh: Mesh, program: str, plan: Plan) -> bool:
-    return await takes_state(mesh, program, distributed=plan.distributed, tags=plan.tags, timeout_s=plan.task_timeout_s)
-
-
-def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
-    """Split examples into (scoring set, demo source)."""
-    if len(examples) < 2:
-        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
-    order = random.Random(seed).sample(range(len(examples)), len(examples))
-    training = set(order[: len(examples) // 2])
-    return (
-        [example for index, example in enumerate(examples) if index not in training],
-        [example for index, example in enumerate(examples) if index in training],
-    )
-
-
-def _resume_settings(plan: Plan, space: Space) -> dict[str, Any]:
-    """Return the settings that must match when the run is resumed."""
-    metric = plan.metric
-    return {
-        "strategy": plan.strategy,
-        "options": dict(plan.options),
-        "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
-        "budget": plan.budget,
-        "seed": plan.seed,
-        "threshold": plan.threshold,
-        "max_demos": space.max_demos,
-        "instructions": list(space.instructions),
-        "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},
-        "base": digest(space.base),
-    }
-
-
-def _digest(examples: Sequence[Mapping[str, Any]]) -> str:
-    running = hashlib.sha256()
-    for index, example in enumerate(examples):
-        running.update(pack(dict(example), name=f"example {index}"))
-    return f"{len(examples)} ({running.hexdigest()[:16]})"
 
 
 @asynccontextmanager

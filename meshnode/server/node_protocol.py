@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from meshnode.core.tracing import SpanRecorder
@@ -158,16 +158,8 @@ class ServedNode(Protocol):
         """Call a peer's handler. A `timeout_s` of None uses the node's default."""
         ...
 
-    def evaluate(
-        self,
-        program: str,
-        examples: AsyncIterator[dict[str, Any]],
-        *,
-        metric: str | list[str],
-        distributed: bool | Literal["auto"] = "auto",
-        on_progress: Callable[[Any], None] | None = None,
-        **options: Any,
-    ) -> Awaitable[Any]:
+    @property
+    def evaluate(self) -> Callable[..., Awaitable[Any]]:
         """Evaluate a program; the result's `to_json()` is what `eval --json` prints."""
         ...
 

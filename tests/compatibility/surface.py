@@ -7,6 +7,7 @@ import asyncio
 import inspect
 import json
 import pkgutil
+import re
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -84,7 +85,11 @@ def parameters(call):
         found = inspect.signature(call).parameters.values()
     except (TypeError, ValueError):
         return None
-    return [[one.name, one.kind.name, one.default is not one.empty] for one in found if not one.name.startswith("_")]
+    listed = [[one.name, one.kind.name, one.default is not one.empty] for one in found if not one.name.startswith("_")]
+    for one in found:
+        if typed := re.fullmatch(r"Unpack\[(\w+)\]", str(one.annotation)):  # its keys are keyword arguments
+            listed[-1:-1] = [[name, "KEYWORD_ONLY", True] for name in call.__globals__[typed[1]].__annotations__]
+    return listed
 
 
 def python_api(names):

@@ -20,7 +20,7 @@ from typing import Any
 import dspy
 from dspy.evaluate import EvaluationResult
 
-from meshnode.evaluation.options import EVALUATE, check_options
+from meshnode.evaluation.options import RunOptions, check_options
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.evaluation_store import EvaluationRecord
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
@@ -43,7 +43,7 @@ class MeshEvaluate(dspy.Evaluate):
     ) -> None:
         """The thread count is `num_threads`, else `mesh_threads()`, else `mesh_slots()` plus a quarter, else DSPy's."""
         super().__init__(**options)
-        check_options(EVALUATE, {"name": name})
+        check_options(RunOptions, {"name": name})
         self.partial: Any = None
         self.run: str | None = None
         self._mesh_id, self._name = mesh_id, name

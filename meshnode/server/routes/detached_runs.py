@@ -4,7 +4,7 @@ POST   /detached-runs                          submit JSON lines, as for POST /e
 GET    /detached-runs                          all statuses, newest first
 GET    /detached-runs/RUN                      one status
 GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"}
-POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget": USD, "retry_failed": true}
+POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget_usd": USD, "retry_failed": true}
 POST   /detached-runs/RUN/delete               delete all copies
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, Required
 
 import msgspec
 from starlette.requests import Request
@@ -23,30 +23,33 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.api import RunHandle
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
-from meshnode.evaluation.options import EvaluationOptions
+from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
+from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_body, json_response, to_json
-from meshnode.server.routes.evaluate import LineBody, read_examples
+from meshnode.server.routes.evaluate import LineBody, decode_options, read_examples
 
 STATUS_EVERY_S = 0.5
 CHUNK_BYTES = 64 << 10
+# Clients may spell out defaults, also those of options that do not apply to their kind of run.
+_DEFAULTS = msgspec.structs.asdict(EvaluationRequest()) | {"metric": None, "task_timeout_s": None}
 
 
-class SubmitOptions(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SubmitOptions(EvaluationOptions, DetachedOptions, total=False):
     """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimisation."""
 
-    program: str
-    metric: str | list[str]
-    state: dict[str, Any] | None = None
-    tags: dict[str, str] | None = None
-    by: str | None = None
-    optimize: dict[str, Any] | None = None
+    program: Required[str]
+    metric: Required[str | list[str]]
+    state: dict[str, Any] | None
+    retry_failed: bool
+    optimize: dict[str, Any] | None
 
 
 class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
+    budget_usd: float | None = None
     budget: float | None = None
     retry_failed: bool = False
 
@@ -87,21 +90,19 @@ class DetachedRunRoutes:
         return json_response(status, 202)
 
     async def _upload(self, body: LineBody) -> RunHandle:
-        try:
-            given: SubmitOptions = from_json(await anext(body.lines(), b""), SubmitOptions)
-        except UNDECODABLE as error:
-            raise InvalidInput(f"line 1, the options: {error}; send at least {{program, metric}}") from None
-        options = {name: getattr(given, name) for name in ("metric", "state", "tags", "by")} | given.overrides()
-        if given.optimize is None:
-            return await self._node.detached.evaluate(given.program, read_examples(body), **options)
+        options = decode_options(await anext(body.lines(), b""), SubmitOptions)
+        program, search = options.pop("program"), options.pop("optimize", None)
+        options = {name: value for name, value in options.items() if value != _DEFAULTS.get(name)}
+        if search is None:
+            return await self._node.detached.evaluate(program, read_examples(body), **options)
         try:  # strings would be read as paths on this node
-            msgspec.convert(given.optimize.get("train"), list[dict[str, Any]] | None)
-            msgspec.convert(given.optimize.get("base"), dict[str, Any] | None)
+            msgspec.convert(search.get("train"), list[dict[str, Any]] | None)
+            msgspec.convert(search.get("base"), dict[str, Any] | None)
         except msgspec.ValidationError:
             raise InvalidInput("optimize: give train as a list of objects, and base as an object") from None
-        if misplaced := given.optimize.keys() & {"program", "examples", "state", "self"}:
+        if misplaced := search.keys() & {"program", "examples", "state", "self"}:
             raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
-        return await self._node.detached.optimize(given.program, read_examples(body), **given.optimize | options)
+        return await self._node.detached.optimize(program, read_examples(body), **search | options)
 
     async def _one(self, request: Request) -> Response:
         run = await self._node.detached.get(request.path_params["run"])
@@ -120,8 +121,8 @@ class DetachedRunRoutes:
                 try:
                     body: _ResumeBody = from_json(await read_body(request, 1024) or b"{}", _ResumeBody)
                 except UNDECODABLE as error:
-                    raise InvalidInput(f"body: {error}; send {{budget, retry_failed}} as JSON, or nothing") from None
-                await run.resume(budget=body.budget, retry_failed=body.retry_failed)
+                    raise InvalidInput(f"body: {error}; send {{budget_usd, retry_failed}}, or nothing") from None
+                await run.resume(**msgspec.structs.asdict(body))
             case other:
                 raise UnknownMethod(f"a run has no action {other!r}; use cancel, pause, resume or delete")
         return json_response(await run.progress())

@@ -14,14 +14,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any
+from functools import cache
+from typing import Any, Required, get_args, get_origin, get_type_hints
 
+import msgspec
 import structlog
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
-from meshnode.core.text.json_text import to_json as to_state
 from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
@@ -39,17 +40,18 @@ BEHIND_BYTES = 1024 * 1024  # unsent row data above which reading examples pause
 log = structlog.get_logger("meshnode.http")
 
 
-class Options(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Options(EvaluationOptions, total=False):
     """The first line of the request body.
 
     state: the program's state. keep: save this run in the node's run store. run: the id of a stored run to resume.
     """
 
-    program: str
-    metric: str | list[str]
-    state: dict[str, Any] | None = None
-    keep: bool = False
-    run: str | None = None
+    program: Required[str]
+    metric: Required[str | list[str]]
+    state: dict[str, Any] | None
+    retry_failed: bool
+    keep: bool
+    run: str | None
 
 
 class EvaluateEndpoint:
@@ -91,24 +93,15 @@ class EvaluateEndpoint:
     async def _evaluate(self, body: LineBody, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
         streamed = "rows=streamed" in preferences
         try:
-            options = _decode_options(await anext(body.lines(), b""))
-            state = None if options.state is None else to_state(options.state)
-            runs = _store() if options.keep else None
-            given: dict[str, Any] = {
-                "run": options.run,
-                "runs": runs,
-                "state": state,
-                **options.overrides(),
-                "keep": False if "keep=no" in preferences else None,
-                **({"keep_results": False, "on_row": reply.row} if streamed else {}),
-            }
-            result = await self._node.evaluate(
-                options.program,
-                read_examples(body, reply),
-                metric=options.metric,
-                on_progress=reply.note,
-                **{name: value for name, value in given.items() if value is not None},
-            )
+            options = decode_options(await anext(body.lines(), b""), Options)
+            if options.pop("keep", False):
+                options["runs"] = default_url()
+            if "keep=no" in preferences:
+                options["keep"] = False
+            if streamed:
+                options |= {"keep_results": False, "on_row": reply.row}
+            program, examples = options.pop("program"), read_examples(body, reply)
+            result = await self._node.evaluate(program, examples, on_progress=reply.note, **options)
         except MeshError as error:
             return status_of(error), error_body(error.code, str(error))
         except Exception as error:
@@ -232,17 +225,23 @@ def _preferences(scope: Scope) -> frozenset[str]:
     return frozenset(part.strip().lower() for value in given for part in value.split(","))
 
 
-def _store() -> str:
-    return default_url()
-
-
-def _decode_options(line: bytes) -> Options:
+def decode_options(line: bytes, declared: type) -> dict[str, Any]:
+    """Decode a request's first line as a TypedDict, and return the options that are not null. Raises InvalidInput."""
     try:
-        return from_json(line, Options)
+        decoded: msgspec.Struct = from_json(line, _strict(declared))
     except UNDECODABLE as error:
-        raise InvalidInput(
-            f"line 1, the options: {error}; send {{program, metric}} and optionally {{distributed, total, keep, run}}"
-        ) from None
+        raise InvalidInput(f"line 1, the options: {error}; send at least {{program, metric}}") from None
+    return {name: value for name, value in msgspec.structs.asdict(decoded).items() if value is not None}
+
+
+@cache
+def _strict(declared: Any) -> type[msgspec.Struct]:
+    """Convert a TypedDict to a struct, which can reject unknown fields."""
+    fields = [
+        (name, get_args(hint)[0]) if get_origin(hint) is Required else (name, hint, None)
+        for name, hint in get_type_hints(declared, include_extras=True).items()
+    ]
+    return msgspec.defstruct(declared.__name__, fields, kw_only=True, forbid_unknown_fields=True)
 
 
 async def read_examples(body: LineBody, reply: _Reply | None = None) -> AsyncIterator[dict[str, Any]]:

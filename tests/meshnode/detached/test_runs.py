@@ -171,7 +171,7 @@ async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: 
         ({"examples": []}, InvalidInput, "empty"),
         ({"examples": [*EXAMPLES, 7]}, InvalidInput, "example 40"),
         ({"examples": [{"text": "x" * 600_000}] * 2}, TooLarge, "1 MiB"),
-        ({"name": "a/b"}, InvalidInput, "cannot name"),
+        ({"name": "a/b"}, InvalidInput, "name is 'a/b'"),
         ({"budget": float("nan")}, InvalidInput, "budget"),
         ({"on_row": print}, InvalidInput, "no option 'on_row'"),
     ]:

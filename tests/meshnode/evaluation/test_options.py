@@ -3,6 +3,9 @@
 import pytest
 
 import meshnode
+from meshnode import EvaluateOptions, OptimizeOptions
+from meshnode.evaluation.request import EvaluationRequest, evaluation_request
+from meshnode.optimisation.request import OptimisationRequest, optimisation_request
 from tests.e2e.app import app, reverse
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
@@ -39,10 +42,12 @@ BOTH = [
     ({"task_timeout_s": 0}, "task_timeout_s is 0; give"),
     ({"keep": "no"}, "keep is 'no'; give True or False"),
     ({"budget": "5"}, "budget is '5'; give a"),
+    ({"budget_usd": "5"}, "budget_usd is '5'; give a number"),
     ({"runs": 5}, "runs is 5; give the URL of a store"),
     ({"on_progress": 5}, "on_progress is 5; give a function"),
 ]
 TO_EVALUATE = [
+    ({"max_trials": 5}, "evaluate has no option 'max_trials'; it has budget_usd, cache"),
     ({"run": 5}, "run is 5; give the id of a run"),
     ({"total": "many"}, "total is 'many'; give an integer"),
     ({"retry_timeouts": "no"}, "retry_timeouts is 'no'; give True or False"),
@@ -115,3 +120,21 @@ async def test_node_validates_arguments_like_the_client():
                 with pytest.raises(meshnode.InvalidInput) as raised:
                     await method(*arguments, **options)
                 assert str(raised.value).startswith(message)
+
+
+@pytest.mark.parametrize(
+    ("declared", "request_type"), [(EvaluateOptions, EvaluationRequest), (OptimizeOptions, OptimisationRequest)]
+)
+def test_every_declared_option_has_a_default(declared, request_type):
+    assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__)
+
+
+def test_budget_is_an_alias_of_dollars_in_evaluate_and_of_trials_in_optimize():
+    assert evaluation_request("qa", {"budget": 2}) == evaluation_request("qa", {"budget_usd": 2.0})
+    assert optimisation_request("qa", {"budget": 2}) == optimisation_request("qa", {"max_trials": 2})
+    both = optimisation_request("qa", {"budget": 2, "budget_usd": 3})
+    assert (both.max_trials, both.budget_usd) == (2, 3.0)
+    with pytest.raises(meshnode.InvalidInput, match="give only budget_usd"):
+        evaluation_request("qa", {"budget": 2, "budget_usd": 3})
+    with pytest.raises(meshnode.InvalidInput, match="give only max_trials"):
+        optimisation_request("qa", {"budget": 2, "max_trials": 3})

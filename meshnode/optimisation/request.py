@@ -1,0 +1,161 @@
+"""The validated request for an optimisation, and the `prepare` step that attached and detached ones share."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+import structlog
+
+from meshnode.core.serialization import pack
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.dataset import Examples, read_all
+from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.options import check_program_and_metric, validated
+from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.request import PreparedRun, RunRequest, normalized
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.evaluation.store.runs import NAME
+from meshnode.mesh import Mesh
+from meshnode.optimisation import registry
+from meshnode.optimisation.base_state import default_base
+from meshnode.optimisation.history import KIND
+from meshnode.optimisation.options import OptimizeOptions
+from meshnode.optimisation.results import OptimisationProgress
+from meshnode.optimisation.search_space import Space, State, by_name, digest, domains
+from meshnode.optimisation.state_precheck import takes_state
+from meshnode.optimisation.strategies import Strategy
+
+log = structlog.get_logger("meshnode.optimisation")
+
+MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
+
+
+class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
+    """The values of `OptimizeOptions`, with their defaults."""
+
+    strategy: str = "random"
+    options: Mapping[str, Any] = {}
+    max_trials: int = 20
+    train: Examples | None = None
+    max_demos: int = 8
+    instructions: tuple[str, ...] = ()
+    variables: Mapping[str, Any] = {}
+    base: State | None = None
+    parallel: int | None = None
+    rate: float | None = None
+    threshold: float = 1.0
+    seed: int = 0
+    checkpoint_every: int = 5
+    metric: str | Metric = "exact"
+    on_progress: Callable[[OptimisationProgress], None] | None = None
+    on_run: Callable[[str], None] | None = None
+
+
+class PreparedSearch(NamedTuple):
+    """An optimisation that is ready to start. examples: those that candidates are scored on."""
+
+    run: PreparedRun
+    examples: Sequence[Mapping[str, Any]]
+    space: Space
+    strategy: Strategy
+
+
+def optimisation_request(program: str, options: Mapping[str, Any]) -> OptimisationRequest:
+    """Validate the arguments of `optimize`. Raises InvalidInput."""
+    check_program_and_metric(program, options.get("metric", "exact"))
+    fields = normalized(validated("optimize", OptimizeOptions, options, budget_means="max_trials"))
+    instructions = fields.get("instructions")
+    fields["instructions"] = (instructions,) if isinstance(instructions, str) else tuple(instructions or ())
+    fields["variables"] = by_name(fields.get("variables"))
+    if fields.get("base") is not None:
+        fields["base"] = _as_json(state_as_object(fields["base"]))
+    request = OptimisationRequest(**fields)
+    if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
+        raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
+    return request
+
+
+async def prepare(
+    mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
+) -> PreparedSearch:
+    """Read the data, build the search space, and pin the base and the variables of a new run. Stores nothing.
+
+    Raises InvalidInput (nothing to vary, bad data, unknown strategy), Unreachable or NoLeader.
+    """
+    if pins and request.variables:
+        await mesh.state.synced()
+    variables = domains(request.variables, pins.described() if pins else ())
+    base = await default_base(mesh, program, request.run, request.runs) if request.base is None else request.base
+    scored = await read_all(examples)
+    if not scored:
+        raise InvalidInput("the data set is empty; give at least one example")
+    train, max_demos, instructions = request.train, request.max_demos, request.instructions
+    if variables and (max_demos > 0 or instructions) and not await _takes_state(mesh, program, request):
+        if instructions:
+            log.warning(f"program {program!r} takes no instructions, so only variables are tried")
+        train, max_demos, instructions = None, 0, ()
+    training = await read_all(train) if train is not None else []
+    if train is None and max_demos > 0:
+        scored, training = _split(scored, request.seed)
+    space = Space(base=dict(base), demos=training, max_demos=max_demos, instructions=instructions, variables=variables)
+    if not space.axes:
+        raise InvalidInput("nothing to optimise: allow demos (max_demos), or give instructions or variables to try")
+    strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
+    identity = {**_resume_settings(request, space), "examples": _digest(scored), "train": _digest(training)}
+    details: dict[str, Any] = {MAX_TRIALS: request.max_trials, NAME: request.name}
+    if pins and request.pin_variables and request.run is None:
+        details[PINNED] = await pins.variables()
+    return PreparedSearch(PreparedRun(KIND, program, identity, details), scored, space, strategy)
+
+
+def _as_json(base: State) -> dict[str, Any]:
+    try:
+        digest(base)
+    except (TypeError, msgspec.MsgspecError) as error:
+        raise InvalidInput(f"base: a state must be JSON-serializable, with string keys ({error})") from None
+    return dict(base)
+
+
+async def _takes_state(mesh: Mesh, program: str, request: OptimisationRequest) -> bool:
+    return await takes_state(
+        mesh, program, distributed=request.distributed, tags=request.tags, timeout_s=request.task_timeout_s
+    )
+
+
+def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
+    """Split examples into (scoring set, demo source)."""
+    if len(examples) < 2:
+        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
+    order = random.Random(seed).sample(range(len(examples)), len(examples))
+    training = set(order[: len(examples) // 2])
+    return (
+        [example for index, example in enumerate(examples) if index not in training],
+        [example for index, example in enumerate(examples) if index in training],
+    )
+
+
+def _resume_settings(request: OptimisationRequest, space: Space) -> dict[str, Any]:
+    """Return the settings that must match when the run is resumed."""
+    metric = request.metric
+    return {
+        "strategy": request.strategy,
+        "options": dict(request.options),
+        "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
+        "seed": request.seed,
+        "threshold": request.threshold,
+        "max_demos": space.max_demos,
+        "instructions": list(space.instructions),
+        "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},
+        "base": digest(space.base),
+    }
+
+
+def _digest(examples: Sequence[Mapping[str, Any]]) -> str:
+    running = hashlib.sha256()
+    for index, example in enumerate(examples):
+        running.update(pack(dict(example), name=f"example {index}"))
+    return f"{len(examples)} ({running.hexdigest()[:16]})"
