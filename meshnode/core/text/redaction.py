@@ -44,11 +44,18 @@ _HEADER_CREDENTIALS = re.compile(
     | \bbearer\ ((?=[\w.~+/=-]{0,64}(?:\d|[._]\w))[\w.~+/=-]{8,}|[\w.~+/=-]{20,})
     | (?:api[_-]?key|password|client_secret|access_token)["']?\ ?[:=]\ ?["']?((?=[\w~+/-]{0,64}\d)[\w~+/=-]{8,})"""
 )
+#: The API key formats of common vendors. Each starts with a literal, which makes a search for it fast.
+VENDOR_KEY_PATTERNS = (
+    r"sk-(?:(?=[\w-]{0,64}[\dA-Z])[\w-]{8,}|[\w-]{24,})",
+    r"A(?:Iza[\w-]{30,}|[KS]IA[A-Z\d]{16}\b)",
+    r"g(?:(?:sk|h[pousr])_[A-Za-z\d]{24,}|(?:ithub_pat_|lpat-)[\w-]{20,})",
+    r"x(?:ai-[A-Za-z\d]{24,}|ox[abps]-[\w-]{20,})",
+    *(rf"{prefix}[A-Za-z\d]{{24,}}" for prefix in ("hf_", "sk_live_", "rk_live_")),
+    r"eyJ[\w-]{8,}\.eyJ[\w-]{8,}\.[\w-]+",
+)
 _KEY_FORMATS = re.compile(
-    r"""(?x) (?<![\w-]) ( sk-(?=[\w-]{0,64}[\dA-Z])[\w-]{8,} | sk-[\w-]{24,} | AIza[\w-]{30,} | A[KS]IA[A-Z\d]{16}\b
-    | (?:hf_|gsk_|gh[pousr]_|xai-|[sr]k_live_)[A-Za-z\d]{24,} | (?:github_pat_|glpat-|xox[abps]-)[\w-]{20,}
-    | eyJ[\w-]{8,}\.eyJ[\w-]{8,}\.[\w-]+ )
-    | -----BEGIN\ [A-Z ]{0,20}PRIVATE\ KEY-----([A-Za-z\d+/=\s\\]{32,})"""
+    rf"(?<![\w-])({'|'.join(VENDOR_KEY_PATTERNS)})"
+    r"|-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----([A-Za-z\d+/=\s\\]{32,})"
 )
 
 
@@ -56,7 +63,7 @@ class Redaction:
     """Redacts the given secret values, and anything that matches a pattern."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
-        self._forms = sorted({form for secret in secrets for form in _encodings(secret)}, key=len, reverse=True)
+        self._forms = sorted({form for secret in secrets for form in encodings_of(secret)}, key=len, reverse=True)
 
     def value(self, name: str, value: Any) -> Any:
         """Redact a named value for display, recursively. Objects become strings."""
@@ -219,7 +226,7 @@ def _is_long_enough(secret: str) -> bool:
     return len(secret) >= 8 or (len(secret) >= 6 and not secret.isdigit() and any(map(str.isdigit, secret)))
 
 
-def _encodings(secret: str) -> set[str]:
+def encodings_of(secret: str) -> set[str]:
     """Return the forms of a secret in plain text, URLs, JSON and `repr`."""
     raw, in_json = secret.encode(errors="backslashreplace"), json.dumps(secret)[1:-1]
     in_urls = quote(raw), quote(raw, safe=""), quote_plus(raw)

@@ -38,14 +38,14 @@ def file_of(path: str, data: bytes, *, executable: bool = False) -> File:
     return File(path, len(data), hashlib.sha256(data).digest(), executable, data)
 
 
-def check(files: Sequence[File]) -> None:
+def check(files: Sequence[File], max_files: int = MAX_FILES, max_bytes: int = MAX_BYTES) -> None:
     """Raise TooLarge if the files exceed the limits, or InvalidInput for an unsafe or conflicting path."""
     if not files:
         raise InvalidInput("there are no files to send")
-    if len(files) > MAX_FILES:
-        raise TooLarge(f"an app may have at most {MAX_FILES:,} files; exclude some in .meshnodeignore")
-    if sum(max(0, one.size) for one in files) > MAX_BYTES:
-        raise TooLarge(f"an app may have at most {MAX_BYTES >> 20} MiB; exclude files in .meshnodeignore")
+    if len(files) > max_files:
+        raise TooLarge(f"an app may have at most {max_files:,} files; exclude some in .meshnodeignore")
+    if sum(max(0, one.size) for one in files) > max_bytes:
+        raise TooLarge(f"an app may have at most {max_bytes >> 20:,} MiB; exclude files in .meshnodeignore")
     spellings: dict[str, str] = {}
     taken = set()
     for one in files:
@@ -69,10 +69,10 @@ def check_path(path: str) -> None:
         raise InvalidInput(f"cannot send the path {path[:200]!r}: {why}; rename it, or add it to .meshnodeignore")
 
 
-def digest_of(files: Iterable[File]) -> str:
-    """Return a digest of a set of files, as 12 hex digits."""
+def digest_of(files: Iterable[File], digits: int = 12) -> str:
+    """Return a digest of a set of files, in hex."""
     entries = sorted((one.path, one.digest.hex(), one.executable) for one in files)
-    return hashlib.sha256(msgspec.json.encode(entries)).hexdigest()[:12]
+    return hashlib.sha256(msgspec.json.encode(entries)).hexdigest()[:digits]
 
 
 def _prefixes(path: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Collects an app's files for `meshnode app push`.
+"""Collects the files of a folder for a push, a job or a run.
 
 The first matching rule set wins: `.meshnodeignore` (gitignore syntax), the default list below, then the repository's
 `.gitignore` files. A link to an excluded file is excluded too. A file that holds a secret is sent only if
@@ -7,6 +7,7 @@ The first matching rule set wins: `.meshnodeignore` (gitignore syntax), the defa
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
 from collections.abc import Iterator
@@ -17,14 +18,19 @@ from pathspec import GitIgnoreSpec
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import secret_files_of, secrets_of
 from meshnode.errors import InvalidInput, TooLarge
-from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, File, check, file_of
-from meshnode.workers.deploy.secret_files import SecretDetector
+from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, File, check
+from meshnode.workers.deploy.secret_files import SecretDetector, secrets_in_file
 
 IGNORE_FILE = ".meshnodeignore"
+CHUNK_BYTES = 2**20
 #: Conventional names of files with secrets.
 SENSITIVE_NAMES = """
 *.env
 .env.*
+.env[~_-]*
+*.env~
+*.env.bak
+secrets.toml
 .envrc
 *.key
 *.pem
@@ -68,9 +74,16 @@ _MARKS = ("pyvenv.cfg", "identity.key")
 
 
 def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list[File], list[str]]:
+    """Return the files of a push, with their content, and the excluded paths. See `collect`."""
+    return collect(folder, secrets, MAX_FILES, MAX_BYTES, with_data=True)
+
+
+def collect(
+    folder: Path, secrets: ConfiguredSecrets | None, max_files: int, max_bytes: int, *, with_data: bool
+) -> tuple[list[File], list[str]]:
     """Return the files to send, sorted, and the excluded paths (folders end with "/").
 
-    secrets: those of this host's nodes; secrets in the environment and the folder's TOML files are added. Raises
+    secrets: those of this host's nodes; secrets in the environment and the folder's settings are added. Raises
     InvalidInput, or TooLarge before reading any content.
     """
     if not folder.is_dir():
@@ -82,30 +95,33 @@ def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list
     for path, real, status in _walk(root, "", rules):
         found.append((path, real, status))
         size += status.st_size
-        if len(found) > MAX_FILES or size > MAX_BYTES:
+        if len(found) > max_files or size > max_bytes:
             largest = max(found, key=lambda one: one[2].st_size)
-            more = f"{MAX_FILES:,} files" if len(found) > MAX_FILES else f"{MAX_BYTES >> 20} MiB"
+            more = f"{max_files:,} files" if len(found) > max_files else f"{max_bytes >> 20:,} MiB"
             raise TooLarge(
                 f"{folder} has more than {more}, the largest is {largest[0]!r}; exclude files in {IGNORE_FILE}"
             )
     detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets or ConfiguredSecrets())
     files, withheld = [], []
     for path, real, status in found:
-        file = _read(path, real, status)
-        if not rules.is_forced(path) and detector.is_secret(status, file.data or b""):
+        file = _read(path, real, status, None if rules.is_forced(path) else detector, with_data=with_data)
+        if file is None:
             withheld.append(path)
         else:
             files.append(file)
-    check(files)
+    if withheld and not files:
+        raise InvalidInput(f"{withheld[0]!r} holds a secret, which leaves no files to send; remove the secret from it")
+    check(files, max_files, max_bytes)
     return files, withheld + rules.left_out  # the unexpected ones first: the command abbreviates this list
 
 
 def _detector(root: Path, included: list[str], excluded: list[str], secrets: ConfiguredSecrets) -> SecretDetector:
     secrets.values.update(secrets_of(os.environ))
     secrets.files.update(map(Path, secret_files_of(os.environ)))
-    secrets.files.update(
-        root / path for path in GitIgnoreSpec.from_lines(SENSITIVE_NAMES.split()).match_files(excluded)
-    )
+    sensitive = [root / path for path in GitIgnoreSpec.from_lines(SENSITIVE_NAMES.split()).match_files(excluded)]
+    secrets.files.update(sensitive)
+    for file in (*sensitive, *(above / ".env" for above in root.parents)):  # load_dotenv() searches upwards
+        secrets.values.update(secrets_in_file(file))
     for path in (*included, *excluded):
         if path.endswith(".toml"):
             secrets.add_toml(root / path)
@@ -191,9 +207,34 @@ def _walk(root: Path, below: str, rules: _IgnoreRules) -> Iterator[tuple[str, Pa
                     yield path, real, status
 
 
-def _read(path: str, real: Path, status: os.stat_result) -> File:
-    with real.open("rb") as file:
-        data = file.read(status.st_size + 1)
-    if len(data) > status.st_size:
-        raise InvalidInput(f"{path!r} grew while being read; add it to {IGNORE_FILE}, or stop the process writing it")
-    return file_of(path, data, executable=bool(status.st_mode & stat.S_IXUSR))
+def _read(
+    path: str, real: Path, status: os.stat_result, detector: SecretDetector | None, *, with_data: bool
+) -> File | None:
+    """Return a file's entry, or None if it holds a secret."""
+    digest, size, chunks, previous = hashlib.sha256(), 0, [], b""
+    if detector is not None and detector.is_secret_file(status):
+        return None
+    for chunk in read_chunks(path, real):
+        size += len(chunk)
+        if size > status.st_size:
+            raise InvalidInput(
+                f"{path!r} grew while being read; add it to {IGNORE_FILE}, or stop the process writing it"
+            )
+        if detector is not None and detector.holds_secret(chunk, previous):
+            return None
+        digest.update(chunk)
+        previous = chunk
+        if with_data:
+            chunks.append(chunk)
+    data = b"".join(chunks) if with_data else None
+    return File(path, size, digest.digest(), bool(status.st_mode & stat.S_IXUSR), data)
+
+
+def read_chunks(path: str, real: Path) -> Iterator[bytes]:
+    """Yield the content of the file `real`. Raises InvalidInput, which calls it `path`."""
+    try:
+        with real.open("rb") as file:
+            while chunk := file.read(CHUNK_BYTES):
+                yield chunk
+    except OSError as error:
+        raise InvalidInput(f"cannot read {path!r}: {error.strerror}; fix that, or add it to {IGNORE_FILE}") from None
