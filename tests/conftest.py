@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, settings
 
 from channels.rng import chance
 from meshnode.core.logs import log_as_a_library
+from tests import private_network
 from tests.node_logs import NODE_LOGS
 from tests.redis_server import RedisServer, need_redis
 
@@ -86,6 +87,16 @@ LONG = (
 def unit_of(nodeid: str) -> str:
     """Return the scheduling unit of a test under `--dist loadfile`."""
     return next((folder for folder in (DSPY, GATEWAY) if nodeid.startswith(folder)), nodeid.partition("::")[0])
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(config: pytest.Config, specs: list[Any]) -> None:
+    """Give each worker a network of its own. Where that is impossible, only `tests.ports` separates them."""
+    if reason := private_network.obstacle():
+        config.get_terminal_writer().line(f"the workers share the ephemeral ports: {reason}", yellow=True)
+        return
+    for spec in specs:
+        spec.python = private_network.interpreter()
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -168,7 +179,7 @@ def postgres() -> Iterator[str]:
     """The URL of a private schema in the MESHNODE_TEST_POSTGRES database."""
     import sqlalchemy as sa
 
-    server = os.environ.get("MESHNODE_TEST_POSTGRES", "")  # postgresql://user@host:port/database
+    server = os.environ.get("MESHNODE_TEST_POSTGRES", "")  # postgresql://user@/database?host=/socket/directory
     if not server:
         assert not os.environ.get("CI"), "CI requires PostgreSQL; start it with `.ci/postgres`"
         pytest.skip("no PostgreSQL: MESHNODE_TEST_POSTGRES is not set")

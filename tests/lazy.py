@@ -22,5 +22,4 @@ class LazyModule:
 
 
 anthropic = LazyModule("anthropic")
-huggingface_hub = LazyModule("huggingface_hub")
 openai = LazyModule("openai")

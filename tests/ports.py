@@ -1,4 +1,7 @@
-"""Allocates fixed ports for tests that need consecutive ports or the same port after a restart."""
+"""Allocates fixed ports for tests that need consecutive ports, a silent seed, or the same port after a restart.
+
+Each pytest worker has its own blocks, also where `tests.private_network` is unavailable.
+"""
 
 from __future__ import annotations
 
@@ -37,3 +40,14 @@ def free_base() -> int:
                 continue
             return base
     raise AssertionError("no six free ports in a row")
+
+
+@contextlib.contextmanager
+def silent_seed(kind: socket.SocketKind = socket.SOCK_DGRAM) -> Iterator[tuple[socket.socket, str]]:
+    """Yield a socket that never responds, and its address. The ports that a failed join probes next are closed."""
+    port = free_base()
+    with socket.socket(type=kind) as seed:
+        seed.bind((HOST, port))
+        if kind == socket.SOCK_STREAM:
+            seed.listen()
+        yield seed, f"{HOST}:{port}"

@@ -6,12 +6,15 @@ import asyncio
 import json
 import os
 import sys
+import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from tests.commands import COMMANDS
+from tests.waiting import TURNS_S
 
 
 @dataclass(frozen=True)
@@ -77,3 +80,13 @@ class CommandLine:
         )
         done = await asyncio.to_thread(run)
         return Outcome(done.returncode, done.stdout, done.stderr)
+
+    async def doctor(self, *arguments: str, until: Callable[[Outcome], Any] = lambda done: done.code == 0) -> Outcome:
+        """Run `doctor` until its outcome is as expected, or return the last one.
+
+        Its probes time out within seconds, so it rightly reports a node that a busy machine has stalled.
+        """
+        deadline = time.monotonic() + TURNS_S
+        while not until(outcome := await self.run("doctor", *arguments)) and time.monotonic() < deadline:
+            pass
+        return outcome

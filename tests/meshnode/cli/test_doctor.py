@@ -18,7 +18,7 @@ from meshnode.cluster.membership.messages import Alive, JoinRequest, JoinRespons
 from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
-from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.cli.command import CommandLine, Outcome
 from tests.ports import free_base
 from tests.relay import TcpRelay
 
@@ -29,21 +29,23 @@ async def running(**settings: Any) -> AsyncIterator[Node]:
         yield node
 
 
-async def examine(meshnode: CommandLine, address: str, *more: str) -> tuple[int, dict[str, Any]]:
-    """Return the exit code and the checks by name."""
-    outcome = await meshnode.run("doctor", address, *more, "--json")
+async def examine(meshnode: CommandLine, address: str, *more: str, shows: str) -> tuple[int, dict[str, Any]]:
+    """Return the exit code and the checks by name, once the output contains `shows`."""
+    outcome = await meshnode.doctor(address, *more, "--json", until=lambda done: shows in done.out)
+    return outcome.code, checks_of(outcome, address)
+
+
+def checks_of(outcome: Outcome, address: str) -> dict[str, Any]:
     checks = {one["check"].removeprefix(f"{address}: "): one for one in outcome.json["checks"]}
     assert all(bool(one["advice"]) != one["ok"] for one in checks.values()), "each problem, and no other, has advice"
-    return outcome.code, checks
+    return checks
 
 
 async def healthy(meshnode: CommandLine, address: str, *more: str) -> dict[str, Any]:
-    """Retry until all checks pass, because a stalled node may miss the probe's timeout."""
-    async with asyncio.timeout(120):
-        while True:
-            code, checks = await examine(meshnode, address, *more)
-            if code == 0:
-                return checks
+    """Return the checks by name, once all of them pass."""
+    outcome = await meshnode.doctor(address, *more, "--json")
+    assert outcome.code == 0, outcome.out
+    return checks_of(outcome, address)
 
 
 def port_of(address: str) -> str:
@@ -83,14 +85,14 @@ async def test_correct_missing_wrong_and_unneeded_keys_are_diagnosed(meshnode: C
         gossip = f"gossip, UDP {port_of(address)}"
         checks = await healthy(meshnode, address, "--mesh-key", str(key))
         assert checks["mesh key"]["found"] == "accepted"
-        code, checks = await examine(meshnode, address)
+        code, checks = await examine(meshnode, address, shows="pass it with --mesh-key")
         assert (code, checks[gossip]["ok"]) == (1, False)
         assert "--mesh-key" in checks[gossip]["advice"]
-        code, checks = await examine(meshnode, address, "--mesh-key", str(other))
+        code, checks = await examine(meshnode, address, "--mesh-key", str(other), shows="meshnode keys list")
         assert code == 1
         assert "meshnode keys list" in checks[gossip]["advice"]
     async with running() as node:
-        code, checks = await examine(meshnode, node.ready["gossip"], "--mesh-key", str(key))
+        code, checks = await examine(meshnode, node.ready["gossip"], "--mesh-key", str(key), shows="leave --mesh-key")
         assert (code, checks["mesh key"]["ok"]) == (1, False)
 
 
@@ -103,7 +105,7 @@ async def test_tcp_gossip_is_detected(meshnode: CommandLine) -> None:
 async def test_a_seed_behind_one_forwarded_port_is_a_hint_and_no_problem(meshnode: CommandLine) -> None:
     async with running() as node, TcpRelay(node.ready["gossip"]) as forwarder:
         address = forwarder.address.removeprefix("tcp://")
-        outcome = await meshnode.run("doctor", address, "--json")
+        outcome = await meshnode.doctor(address, "--json")
     checks = {one["check"]: one for one in outcome.json["checks"] if one["check"].startswith(address)}
     assert all(one["ok"] for one in checks.values())
     assert "joins as outbound-only" in checks[f"{address}: relay, TCP {port_of(address)}"]["advice"]
@@ -114,7 +116,8 @@ async def test_the_route_to_each_peer_is_shown(meshnode: CommandLine) -> None:
         joining = {"port": 0, "seeds": [hub.ready["gossip"]], "gossip_profile": "wan", "http": False, "workers": 0}
         async with Node(Config(name="near", **joining)), Node(Config(name="box", outbound_only=True, **joining)):
             with node_registry.registered(hub.ready, hub.token):
-                doctor, members = await meshnode.run("doctor", "--json"), await meshnode.run("members")
+                doctor = await meshnode.doctor("--json", until=lambda done: "through relay hub" in done.out)
+                members = await meshnode.run("members")
     found = {one["check"]: one["found"] for one in doctor.json["checks"]}
     assert (found["hub: peers reached directly"], found["hub: peers reached through relay hub"]) == ("near", "box")
     assert "via hub" in members.out
@@ -123,7 +126,7 @@ async def test_the_route_to_each_peer_is_shown(meshnode: CommandLine) -> None:
 async def test_an_unreachable_advertised_address_is_reported(meshnode: CommandLine) -> None:
     async with running(advertise="127.0.0.2") as node:
         port = port_of(node.ready["gossip"])
-        code, checks = await examine(meshnode, f"127.0.0.1:{port}")
+        code, checks = await examine(meshnode, f"127.0.0.1:{port}", shows="--advertise 127.0.0.1")
         assert (code, checks["advertised address"]["ok"]) == (1, False)
         assert f"127.0.0.2:{port}" in checks["advertised address"]["found"]
         assert "--advertise 127.0.0.1" in checks["advertised address"]["advice"]
@@ -133,7 +136,7 @@ async def test_a_stopped_node_is_one_table_row_but_all_checks_in_json(
     meshnode: CommandLine,
 ) -> None:
     port = free_base()
-    code, checks = await examine(meshnode, f"127.0.0.1:{port}")
+    code, checks = await examine(meshnode, f"127.0.0.1:{port}", shows="connection refused")
     channels = {
         f"{name}, TCP 127.0.0.1:{port + at}"
         for at, name in enumerate(("inference", "coordination", "telemetry", "real_time"), 1)
@@ -149,7 +152,7 @@ async def test_a_stopped_node_is_one_table_row_but_all_checks_in_json(
 async def test_component_findings_in_json_start_with_the_status(meshnode: CommandLine) -> None:
     async with Node(Config(name="whole", port=0, gossip_profile="local")) as node:
         with node_registry.registered(node.ready, node.token):
-            outcome = await meshnode.run("doctor", "--json")
+            outcome = await meshnode.doctor("--json")
     found = {one["check"]: one["found"] for one in outcome.json["checks"]}
     assert found["whole: membership"] == "ok alive=1"
     assert found["whole: storage"] == "off"
@@ -171,7 +174,7 @@ async def test_a_closed_port_for_replicated_writes_is_a_hint_and_no_problem(mesh
             address = narrow.ready["gossip"]
             async with Node(Config(name="wide", port=0, seeds=[address], gossip_profile="local")) as wide:
                 with node_registry.registered(wide.ready, wide.token):
-                    outcome = await meshnode.run("doctor", address)
+                    outcome = await meshnode.doctor(address)
     hints = [line for line in outcome.out.splitlines() if "small calls and variables" in line]
     assert outcome.code == 0
     assert len(hints) == 2, "from outside, and as a member of its mesh"
@@ -200,7 +203,7 @@ class LateClock(asyncio.DatagramProtocol):
 async def test_clock_skew_is_reported(meshnode: CommandLine) -> None:
     transport, late = await asyncio.get_running_loop().create_datagram_endpoint(LateClock, ("127.0.0.1", 0))
     try:
-        code, checks = await examine(meshnode, late.address)
+        code, checks = await examine(meshnode, late.address, shows="NTP")
     finally:
         transport.close()
     assert (code, checks["clock"]["ok"]) == (1, False)

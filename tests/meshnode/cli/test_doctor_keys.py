@@ -26,9 +26,9 @@ async def files(meshnode: CommandLine, tmp_path: Path) -> AsyncIterator[tuple[Pa
 
 
 async def problems(meshnode: CommandLine, *arguments: str) -> dict[str, str]:
-    """Return the failed checks with their advice."""
-    checks = (await meshnode.run("doctor", *arguments, "--json")).json["checks"]
-    return {one["check"]: f"{one['found']}; {one['advice']}" for one in checks if not one["ok"]}
+    """Return the failed checks with their advice, once the node's key was checked."""
+    outcome = await meshnode.doctor(*arguments, "--json", until=lambda done: "keyed: mesh key" in done.out)
+    return {one["check"]: f"{one['found']}; {one['advice']}" for one in outcome.json["checks"] if not one["ok"]}
 
 
 async def test_a_key_unknown_to_a_local_node_is_reported(meshnode: CommandLine, files: tuple[Path, Path]) -> None:

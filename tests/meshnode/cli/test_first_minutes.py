@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import socket
 from pathlib import Path
 
 import click
@@ -16,7 +15,7 @@ from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.mesh import Member, MemberState
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
-from tests.ports import free_base
+from tests.ports import free_base, silent_seed
 
 
 async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: CommandLine, tmp_path: Path) -> None:
@@ -116,7 +115,8 @@ async def test_doctor_reports_duplicate_names_and_ignores_dead_clients(meshnode:
     me, _ = StandIn.members(node)
     gone = Member(name="notebook", node_id="cc", state="dead", address="127.0.0.1:1", role="client")
     node.members = lambda: [me, Member(name="node-a", node_id="dd", state="alive", address="127.0.0.1:2"), gone]  # type: ignore[method-assign]
-    checks = {one["check"]: one for one in (await meshnode.run("doctor", "--json")).json["checks"]}
+    doctor = await meshnode.doctor("--json", until=lambda outcome: "node-a: name" in outcome.out)
+    checks = {one["check"]: one for one in doctor.json["checks"]}
     assert checks["node-a: name"]["found"] == "2 nodes have this name: aa, dd"
     assert not [name for name in checks if "notebook" in name]
 
@@ -133,9 +133,7 @@ async def test_a_build_failure_is_reported_once(meshnode: CommandLine, tmp_path:
 
 async def test_a_slow_join_reports_progress(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "dev.jsonl").write_text('{"question": "a", "answer": "A"}\n')
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as mute:
-        mute.bind(("127.0.0.1", 0))
-        seed = f"127.0.0.1:{mute.getsockname()[1]}"
+    with silent_seed() as (_, seed):
         arguments = ("eval", "qa", "dev.jsonl", "--metric", "exact", "--seed", seed)
         done = await meshnode.run(*arguments, MESHNODE_JOIN_TIMEOUT_S="3")
     message, *_, error = done.err.splitlines()

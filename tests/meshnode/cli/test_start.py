@@ -24,7 +24,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.host.node_registry import is_running, running
 from meshnode.errors import MeshError
 from tests.meshnode.cli.command import CommandLine
-from tests.ports import free_base
+from tests.ports import free_base, silent_seed
 
 APP = """
 import meshnode
@@ -107,7 +107,7 @@ async def test_a_started_node_serves_all_commands(start: Start, meshnode: Comman
     assert (await meshnode.run("call", "echo", "[1]", "--to", "a")).json == [1]
     assert (await meshnode.run("programs", "--json")).json == [{"name": "reverse", "nodes": ["a"]}]
     assert (await meshnode.run("health", "--json")).json["status"] == "ok"
-    doctor = await meshnode.run("doctor", "--seed", node["gossip"], "--json")
+    doctor = await meshnode.doctor("--seed", node["gossip"], "--json")
     assert doctor.code == 0, doctor.out
     assert f"a of mesh {node['mesh_id'][:12]} answers" in doctor.out
     assert node["process"].returncode is None
@@ -154,9 +154,7 @@ async def members(meshnode: CommandLine, node: str) -> list[dict[str, Any]]:
 
 
 async def test_an_unreachable_seed_is_retried_until_the_timeout(meshnode: CommandLine) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
-        silent.bind(("127.0.0.1", 0))
-        seed = f"127.0.0.1:{silent.getsockname()[1]}"
+    with silent_seed() as (_, seed):
         outcome = await meshnode.run("start", "--port", "0", "--seed", seed, "--join-timeout", "2")
     *log, last = outcome.err.splitlines()
     assert (outcome.code, outcome.out) == (1, "")
@@ -205,10 +203,9 @@ async def test_a_token_file_authorizes_remote_changes(start: Start, meshnode: Co
 
 
 async def test_a_signal_ends_a_node_that_is_still_joining(meshnode: CommandLine) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
-        silent.bind(("127.0.0.1", 0))
+    with silent_seed() as (silent, seed):
         silent.settimeout(120)
-        process = await meshnode.start("start", "--port", "0", "--seed", f"127.0.0.1:{silent.getsockname()[1]}")
+        process = await meshnode.start("start", "--port", "0", "--seed", seed)
         await asyncio.to_thread(silent.recv, 2000)  # the join request
     process.send_signal(signal.SIGTERM)
     assert "Traceback" not in await ended(process)

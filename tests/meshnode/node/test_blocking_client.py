@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -15,6 +14,7 @@ import pytest
 import meshnode
 from channels.thread_priority import is_io_thread, threads
 from meshnode.node.blocking_client import BlockingMesh
+from tests.ports import silent_seed
 
 
 def interrupt_after(moment: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,11 +35,10 @@ def interrupt_after(moment: Callable[[], object], monkeypatch: pytest.MonkeyPatc
 
 def test_ctrl_c_while_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
     before = threads()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as seed:
-        seed.bind(("127.0.0.1", 0))
+    with silent_seed() as (seed, address):
         interrupt_after(lambda: seed.recv(65536), monkeypatch)  # its join request gets no response
         with pytest.raises(KeyboardInterrupt):
-            meshnode.connect(f"127.0.0.1:{seed.getsockname()[1]}")
+            meshnode.connect(address)
     assert not list(filter(is_io_thread, threads() - before))
 
 
@@ -110,11 +109,8 @@ def test_error_is_logged_when_every_example_fails(caplog: pytest.LogCaptureFixtu
 
 
 def test_waiting_for_a_silent_seed_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as seed:
-        seed.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{seed.getsockname()[1]}"
-        with pytest.raises(meshnode.JoinError, match=address):
-            meshnode.connect(address, join_timeout_s=1.5)
+    with silent_seed() as (_, address), pytest.raises(meshnode.JoinError, match=address):
+        meshnode.connect(address, join_timeout_s=1.5)
     assert f"no seed has accepted this node yet; retrying' seeds='{address}'" in caplog.text
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 import msgspec
@@ -39,6 +38,8 @@ def mixed():
     async def run(inputs):
         Path(inputs["began"]).touch()
         if inputs["block"]:
+            # For the worker an hour passes, so the deadlines of all other tasks fall within the block.
+            asyncio.get_running_loop().time = lambda: time.monotonic() + 3600
             time.sleep(600)  # the mistake: it holds up all coroutines of this worker
         while not Path(inputs["blocked"]).exists():
             await asyncio.sleep(0.01)
@@ -50,20 +51,25 @@ def mixed():
 """
 
 
-async def test_blocking_coroutine_is_interrupted_and_others_continue(one_worker: WorkerPool, tmp_path: Path) -> None:
-    def run(number: int, timeout_s: float) -> asyncio.Task[object]:
+async def test_blocking_coroutine_is_interrupted_and_others_continue(
+    one_worker: WorkerPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(number: int, timeout_s: float) -> asyncio.Task[TaskReply]:
         files = {"began": f"{tmp_path}/{number}", "ran": f"{tmp_path}/ran"}
-        files["blocked"] = f"{tmp_path}/3" if number else files["began"]  # the first run only builds the program
-        return asyncio.ensure_future(one_worker.run(task("mixed", block=number == 3, timeout_s=timeout_s, **files)))
+        files["blocked"] = f"{tmp_path}/6" if number else files["began"]  # the first run only builds the program
+        return asyncio.ensure_future(one_worker.run(task("mixed", block=number == 6, timeout_s=timeout_s, **files)))
 
-    await run(0, 30)
-    started_at = time.monotonic()
-    running = [run(number, 1.2) for number in range(1, 7)]
-    outcomes = await asyncio.gather(*running, return_exceptions=True)
-    assert [isinstance(outcome, MeshTimeout) for outcome in outcomes] == [number == 3 for number in range(1, 7)]
+    # However long the worker stalls, it is not killed, and no late pong makes it look responsive.
+    monkeypatch.setattr("meshnode.workers.timeout_enforcement.KILL_AFTER_S", 60.0)
+    monkeypatch.setattr("meshnode.workers.supervisor.PING_S", 60.0)
+    await run(0, 60)
+    others = [run(number, 60) for number in range(1, 6)]
+    await until(lambda: all((tmp_path / f"{number}").exists() for number in range(1, 6)))
+    with pytest.raises(MeshTimeout, match="program 'mixed' ran longer than"):
+        await asyncio.wait_for(run(6, 0.2), 30)
+    assert [answer(reply) for reply in await asyncio.gather(*others)] == ["done"] * 5
     assert (tmp_path / "ran").read_text() == "x" * 6, "no task ran twice"
     assert one_worker.statistics()["restarts"] == 0
-    assert time.monotonic() - started_at < 30
 
 
 async def test_only_the_run_holding_the_gil_fails(one_worker: WorkerPool, tmp_path: Path) -> None:

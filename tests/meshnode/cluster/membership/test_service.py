@@ -32,7 +32,7 @@ from meshnode.cluster.security.keyring import KeyRing
 from meshnode.errors import ConfigError, InvalidInput, JoinError, TooLarge
 from meshnode.mesh import Caller
 from tests.meshnode.cluster.membership.mesh import Mesh
-from tests.ports import free_base
+from tests.ports import free_base, silent_seed
 from tests.waiting import until
 
 
@@ -205,10 +205,10 @@ async def test_node_with_clock_skew_joins_and_gossips_immediately(ahead_s: int) 
 
 async def test_an_unreachable_seed_is_named_with_the_reason() -> None:
     async with Mesh() as mesh:
-        with open_socket("127.0.0.1", 0) as nobody:
-            port = nobody.getsockname()[1]
-            with pytest.raises(JoinError, match=rf"127.0.0.1:{port}: no answer.*no-such-host.invalid:7700: .*the name"):
-                await mesh.start("a", f"127.0.0.1:{port}", "no-such-host.invalid:7700", timeout_s=0.5)
+        with silent_seed() as (_, nobody):
+            reasons = rf"{nobody}: no answer.*no-such-host.invalid:7700: .*the name"
+            with pytest.raises(JoinError, match=reasons):
+                await mesh.start("a", nobody, "no-such-host.invalid:7700", timeout_s=0.5)
 
 
 async def test_a_seed_that_comes_up_later_is_found() -> None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from pathlib import Path
 
 import pytest
 
-from meshnode.cluster.membership.udp_transport import open_socket
 from meshnode.errors import JoinError, Overloaded, TooLarge
 from tests.meshnode.cluster.membership.mesh import Mesh
-from tests.ports import free_base
+from tests.ports import free_base, silent_seed
 from tests.waiting import until
 
 
@@ -176,10 +176,8 @@ async def test_a_mesh_works_without_udp() -> None:
 
 async def test_tcp_gossip_reports_a_dead_seed_and_survives_garbage() -> None:
     async with Mesh(transport="tcp") as mesh:
-        with open_socket("127.0.0.1", 0, transport="tcp") as nobody:
-            port = nobody.getsockname()[1]
-            with pytest.raises(JoinError, match=f"127.0.0.1:{port}: no answer"):
-                await mesh.start("a", f"127.0.0.1:{port}", timeout_s=0.5)
+        with silent_seed(socket.SOCK_STREAM) as (_, nobody), pytest.raises(JoinError, match=f"{nobody}: no answer"):
+            await mesh.start("a", nobody, timeout_s=0.5)
         seed = await mesh.start("b")
         host, _, port_text = seed.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port_text))

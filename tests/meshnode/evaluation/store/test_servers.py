@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from meshnode.evaluation.store import filesystem_type, open_runs, sql_engines
 from meshnode.evaluation.store.runs import Finished, StorageError
 from meshnode.evaluation.store.sql import SqlRuns
+from tests.ports import HOST, free_base
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -149,7 +150,7 @@ def test_server_outage_is_reported_after_the_retry_timeout(
     monkeypatch.setattr("meshnode.evaluation.store.sql.RETRY_S", 0.2)
     close()
     runs.close()
-    url = runs._engine.url.set(port=1)
+    url = runs._engine.url.difference_update_query(["host", "port"]).set(host=HOST, port=free_base())
     runs._engine = sql_engines.make_engine(url.render_as_string(hide_password=False))
     with pytest.raises(StorageError, match="refused"):
         runs.list_runs()

@@ -143,14 +143,19 @@ def test_finished_run_is_not_repeated_whatever_its_outcome(mesh: meshnode.Blocki
 def test_timeout_fails_one_call_without_affecting_others(
     mesh: meshnode.BlockingMesh, model: Model, tmp_path: Path, ran_on_the_mesh: Callable[[], int]
 ) -> None:
-    before, program, log = Counter(model.asked), mesh.remote("drawn_in_time"), tmp_path / "log"
-    waits = ["5", *["0.01"] * 11]
-    calls = [(program, {"steps": [("act", n), ("ask", n), ("wait", n)], "log": str(log)}) for n in waits]
+    # Only the call that never ends has a short timeout, so a stall cannot make another one fail, or this one finish.
+    before, slow_log, log = Counter(model.asked), tmp_path / "slow", tmp_path / "log"
+    slow_log.touch()
+    endless = {"steps": [("act", "slow"), ("ask", "slow"), *[("wait", "5")] * 30], "log": str(slow_log)}
+    quick = {"steps": [("act", "quick"), ("ask", "quick"), ("wait", "0.01")], "log": str(log)}
+    calls = [(mesh.remote("drawn_in_time"), endless), *[(mesh.remote("drawn"), quick)] * 11]
     parallel = dspy.Parallel(num_threads=6, max_errors=9, disable_progress_bar=True, return_failed_examples=True)
     results, _, errors = parallel(calls)
-    assert [result is None for result in results] == [wait == "5" for wait in waits]
+    assert [result is None for result in results] == [True] + [False] * 11
     assert [(type(error), "its timeout_s in @app.program" in str(error)) for error in errors] == [(MeshTimeout, True)]
-    assert (Counter(model.asked) - before).total() == len(log.read_text().splitlines()) == ran_on_the_mesh() == 12
+    requests = Counter("slow" in str(request) for request in (Counter(model.asked) - before).elements())
+    assert (requests[False], len(log.read_text().splitlines()), ran_on_the_mesh()) == (11, 11, 12)
+    assert requests[True] <= len(slow_log.read_text().splitlines()) <= 1, "it may time out early, but never runs twice"
 
 
 def test_unserializable_change_is_logged_once_and_counted(mesh: meshnode.BlockingMesh) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import dspy
-import httpx
 import pytest
 
 from examples import llama
@@ -18,7 +17,7 @@ from meshnode import Config, Node
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.blocking_client import BlockingMesh
 from tests.e2e.conftest import ROOT
-from tests.lazy import anthropic, huggingface_hub, openai
+from tests.lazy import anthropic, openai
 from tests.waiting import until, wait_until
 
 KEY = "the-servers-own-key"
@@ -30,7 +29,8 @@ SHORT = {"max_tokens": 12, "temperature": 0.0}
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """Start the model server and yield its endpoint settings."""
     if reason := llama.missing():
-        assert not (os.environ.get("CI") and _hub_is_reachable()), f"in CI the real model is a must: {reason}"
+        is_required = os.environ.get("CI") and not os.environ.get("MESHNODE_TEST_NO_HUB")  # see .ci/run
+        assert not is_required, f"in CI the real model is a must: {reason}"
         pytest.skip(reason)
     key = tmp_path_factory.mktemp("keys") / "key"
     key.write_text(KEY)
@@ -131,11 +131,3 @@ def _text(content: list[str | dict[str, str]]) -> str:
 
 def _same_prefix(one: str, other: str | None) -> bool:
     return one.split()[:3] == (other or "").split()[:3] != []
-
-
-def _hub_is_reachable() -> bool:
-    try:
-        huggingface_hub.HfApi().model_info(llama.MODEL, timeout=10.0)
-    except (OSError, httpx.HTTPError):
-        return False
-    return True

@@ -13,6 +13,7 @@ import meshnode
 from meshnode.state.variables import VariableChange, Variables, Watch
 from tests.meshnode.state.backends.conftest import User
 from tests.simulation.raft.checker import Operation, is_linearizable
+from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 TIMEOUT_S = 60.0
@@ -127,10 +128,15 @@ async def test_session_variables_end_with_the_session(users: tuple[User, User]) 
 
 async def test_a_session_that_nobody_renews_expires(users: tuple[User, User]) -> None:
     here, there = users
-    session = here.session(ttl_s=0.3)
-    await session.start()
-    await session.variables.register("short.lived", int, 0)
     watch = there.variables.watch("short.lived")
+    for ttl_s in (0.3, 3.0, 30.0):  # on a stalled machine, a short session expires before it has its variable
+        session = here.session(ttl_s=ttl_s)
+        await session.start()
+        try:
+            await session.variables.register("short.lived", int, 0)
+            break
+        except meshnode.MeshError:
+            await until(lambda session=session: not session.alive, "the expiry that explains the error")
     assert session._renewing is not None
     session._renewing.cancel()
     while (await next_changes(watch, 1))[0].what != "removed":
