@@ -63,7 +63,7 @@ def _pip_settings(environ: Mapping[str, str]) -> dict[str, str]:
     parser = configparser.RawConfigParser(strict=False)
     for file in files:
         with contextlib.suppress(configparser.Error, UnicodeError):
-            parser.read(file)
+            parser.read(str(file))
     entries = [entry for name in ("global", "install") if parser.has_section(name) for entry in parser.items(name)]
     entries += [(name.removeprefix("PIP_"), value) for name, value in environ.items() if name.startswith("PIP_")]
     return {name.lower().replace("_", "-"): value for name, value in entries if value.strip()}

@@ -25,7 +25,7 @@ from meshnode.workers.deploy.reload import Reloaded
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-NOT_ACCEPTING = "this host accepts no apps; start it with --accept-apps DIR to allow it"
+NOT_ACCEPTING = "this host accepts no apps; start it with --accept-apps DIR --app app:app to allow it"
 
 log = structlog.get_logger("meshnode.shipping")
 
@@ -84,11 +84,12 @@ def open_app_store(config: Config) -> AppStore | None:
         raise ConfigError(
             "accept_apps: requires a mesh with a key, or anyone could run code here; see `meshnode keygen`"
         )
-    if config.app is None or config.app.startswith("/") or ".." in config.app:
+    if config.app is not None and (config.app.startswith("/") or ".." in config.app):
         raise ConfigError('accept_apps: set which app to load, relative to the pushed folder: app = "app:app"')
     if config.role != "node" or config.workers < 1:
         raise ConfigError("accept_apps: this node runs no programs; it needs the role node, and workers")
-    return AppStore(config.accept_apps)
+    store = AppStore(config.accept_apps)  # also checks the directory for a host that takes only jobs and shipped runs
+    return None if config.app is None else store
 
 
 class AppReceiver:

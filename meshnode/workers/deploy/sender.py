@@ -88,7 +88,7 @@ async def _each(
     if not to:
         hosts = [(member, status) for member, status in hosts if isinstance(status, DeployStatus) and status.accepts]
     if not hosts:
-        raise InvalidInput("no matching host accepts apps; start hosts with --accept-apps DIR to allow it")
+        raise InvalidInput("no matching host accepts apps; start hosts with --accept-apps DIR --app app:app")
 
     async def result_of(member: Member, status: DeployStatus | MeshError) -> HostResult:
         try:

@@ -60,7 +60,6 @@ def app(text):
     [
         ({"key_file": None}, "requires a mesh with a key"),
         ({"insecure": 1}, "requires a mesh with a key"),
-        ({"app": None}, "set which app to load"),
         ({"app": "/srv/app.py:app"}, "set which app to load"),
         ({"app": "../app.py:app"}, "set which app to load"),
         ({"role": "client"}, "runs no programs"),
@@ -72,6 +71,11 @@ def test_invalid_accept_apps_config_is_rejected(tmp_path, settings, why):
     assert open_app_store(Config(**good)) is not None
     with pytest.raises(ConfigError, match=why):
         open_app_store(Config(**{**good, **settings}))
+
+
+def test_host_without_an_app_takes_no_pushes(tmp_path):
+    assert open_app_store(Config(accept_apps=tmp_path / "apps", key_file=tmp_path / "mesh.key")) is None
+    assert (tmp_path / "apps").is_dir()
 
 
 async def test_pushes_are_disabled_by_default():
