@@ -5,23 +5,44 @@ from __future__ import annotations
 import itertools
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from meshnode.cli.output import print_status
 
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
 data_argument = click.argument("data", metavar="DATA…", nargs=-1, required=True)
-columns_option = click.option(
+_map_option = click.option(
     "--map",
     "columns",
     metavar="NAME=COLUMN,…",
     multiple=True,
     help="Take NAME from this column of the data: question=prompt,answer=gold.",
 )
+_NO_HEADER = "meshnode.no_header"
+
+
+def _note_no_header(context: click.Context, _parameter: click.Parameter, is_given: bool) -> None:
+    context.meta[_NO_HEADER] = is_given
+
+
+_no_header_option = click.option(
+    "--no-header",
+    is_flag=True,
+    expose_value=False,
+    callback=_note_no_header,
+    help="The first row of a table is an example. Take its columns by position: --map question=1,answer=2.",
+)
+
+
+def columns_option(command: _Command) -> _Command:
+    """Add --map, which the command receives as `columns`, and --no-header, which `precheck_files` applies."""
+    return _map_option(_no_header_option(command))
 
 
 def _require_metric(context: click.Context, _parameter: click.Parameter, metric: Any) -> Any:
@@ -94,7 +115,8 @@ def precheck_files(
     _show_warnings()
     if "-" in data and sys.stdin.isatty():
         print_status("type the examples, one JSON object per line; finish with Ctrl-D")
-    examples = read_examples(*data, columns=columns or None)
+    context = click.get_current_context(silent=True)
+    examples = read_examples(*data, columns=columns or None, header=not (context and context.meta.get(_NO_HEADER)))
     head = _Head(examples, limit)
     reading = iter(head)
     if not examples.can_be_read_again:

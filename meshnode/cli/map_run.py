@@ -122,7 +122,7 @@ def _check_single_input() -> None:
     context = click.get_current_context()
     for parameter in run.params:
         is_given = context.get_parameter_source(parameter.name or "") is click.core.ParameterSource.COMMANDLINE
-        if is_given and parameter.name not in _FOR_ONE_INPUT and context.params[parameter.name or ""] != ():
+        if is_given and parameter.name not in _FOR_ONE_INPUT and context.params.get(parameter.name or "") != ():
             raise click.BadParameter("cannot be combined with --input; leave it out", param=parameter)
 
 

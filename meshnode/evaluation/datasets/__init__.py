@@ -4,6 +4,8 @@
     json_reader     JSON Lines, arrays, multi-line values and wrapper objects
     csv_reader      CSV and TSV from spreadsheets in any locale
     workbook        Excel workbooks
+    table_layout    finds a table's header and names its columns
+    field_names     tells the names of fields from data
     summary_rows    warns about a table's rows of units and totals
     columnar        Parquet and Arrow files, and third-party frames, tables and datasets
     column_mapping  renames and converts columns: `question=prompt,answer=gold`

@@ -3,6 +3,7 @@
 answer=gold                 renames the column "gold" to "answer"
 answer=answers.text         selects a nested key or list index (-1 is the last)
 points:number=score         converts a cell to a number; `:bool` and `:json` also work
+question=1                  takes a column without a name by its position
 """
 
 from __future__ import annotations
@@ -61,13 +62,24 @@ def _column(name: str, source: str) -> Column:
 def renamed(example: Mapping[str, Any], columns: Iterable[Column]) -> dict[str, Any]:
     """Apply a column mapping to an example, keeping unmapped fields. Raises InvalidInput."""
     mapped = {column.name: _value(example, column) for column in columns}
-    taken = {column.source for column in columns}
+    taken = {_source(example, column) for column in columns}
     return {**{name: value for name, value in example.items() if name not in taken}, **mapped}
+
+
+def positional_name(position: int | str) -> str:
+    """Return the field name of a table's unnamed column, counting from 1."""
+    return f"column{position}"
+
+
+def _source(example: Mapping[str, Any], column: Column) -> str:
+    is_position = column.source.isdigit() and column.source not in example and positional_name(column.source) in example
+    return positional_name(column.source) if is_position else column.source
 
 
 def _value(example: Mapping[str, Any], column: Column) -> Any:
     value: Any = example
-    for step in [column.source] if column.source in example else column.source.split("."):
+    source = _source(example, column)
+    for step in [source] if source in example else source.split("."):
         try:
             value = value[int(step)] if isinstance(value, list | tuple) else value[step]
         except (KeyError, IndexError, ValueError, TypeError):

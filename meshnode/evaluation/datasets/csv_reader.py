@@ -1,7 +1,7 @@
-"""Reads examples from CSV or TSV with a header row.
+"""Reads examples from CSV or TSV.
 
 Spreadsheet exports vary by locale: commas, semicolons or tabs; UTF-8 with a BOM, UTF-16 or a code page; title and blank
-rows. The delimiter is the one that splits rows evenly, and the header is the first full-width row. Cells stay strings,
+rows. The delimiter is the one that splits rows evenly; `table_layout` finds the header. Cells stay strings,
 preserving "007" and "1.10". An ambiguous delimiter or a malformed row is an error.
 """
 
@@ -10,13 +10,16 @@ from __future__ import annotations
 import csv
 import itertools
 import re
+import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets.code_pages import DataWarning
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
+from meshnode.evaluation.datasets.table_layout import Row, examples_of
 
 SAMPLE_LINES = 200
 _QUOTES = "quote any cell that contains a delimiter or a line break"
@@ -38,7 +41,7 @@ class _CsvDialect:
         )
 
 
-def read_table(text: Text, *, has_table_extension: bool) -> Iterator[dict[str, str]]:
+def read_table(text: Text, *, has_table_extension: bool, header: bool = True) -> Iterator[dict[str, str]]:
     """Yield each row as a dict of strings. `text` must preserve line endings, which cells may contain.
 
     has_table_extension: the file extension indicates a table, so a single column is accepted. Raises InvalidInput, with
@@ -47,42 +50,67 @@ def read_table(text: Text, *, has_table_extension: bool) -> Iterator[dict[str, s
     csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
     lines = text.lines()
     sample = list(itertools.islice(lines, SAMPLE_LINES))
+    if sample and sample[0].startswith("```"):
+        raise InvalidInput(f"{text.name}, line 1: a code fence; keep only its contents")
     skipped = 0
     if sample and (hint := _HINT.fullmatch(sample[0])):
         dialect, skipped = _CsvDialect(hint[1]), 1
     else:
         dialect = _detect_dialect(sample, text.name, has_table_extension=has_table_extension)
-    rows = dialect.rows(itertools.chain(sample[skipped:], lines))
-    names: list[str] = []
     width = _usual_width(_sampled(dialect, sample[skipped:]))
-    while True:
-        try:
-            row = next(rows, None)
-        except csv.Error as error:
-            raise _bad_row(text.name, rows, skipped, f"{error}; escape a quote inside a cell by doubling it") from None
-        if row is None:
-            return
-        if not any(cell.strip() for cell in row):
-            continue
-        if not names:
-            if is_header(row, width):
-                try:
-                    names = column_names(row)
-                except InvalidInput as error:
-                    raise _bad_row(text.name, rows, skipped, str(error)) from None
-            continue
-        if any(cell.strip() for cell in row[len(names) :]) or (len(row) == 1 < len(names)):
-            detail = f"{len(row)} cells, but {len(names)} columns: {', '.join(filter(None, names))}"
-            raise _bad_row(text.name, rows, skipped, f"{detail}; {_QUOTES}")
-        yield {name: cell for name, cell in itertools.zip_longest(names, row[: len(names)], fillvalue="") if name}
+
+    def check(row: Row, names: Sequence[str]) -> None:
+        if any(cell.strip() for cell in row.cells[len(names) :]) or (len(row.cells) == 1 < len(names)):
+            detail = f"{len(row.cells)} cells, but {len(names)} columns: {', '.join(names)}"
+            raise InvalidInput(f"{text.name}, line {row.number}: {detail}; {_QUOTES}")
+
+    rows = _rows(dialect, itertools.chain(sample[skipped:], lines), text.name, width, skipped + 1)
+    return examples_of(rows, text.name, header=header, width=width, check=check)
 
 
-def column_names(header: Sequence[str]) -> list[str]:
-    """Return a header's names, "" for an unnamed column. Raises InvalidInput if one is repeated."""
-    names = [cell.strip().strip("\ufeff") for cell in header]
-    if twice := [name for name, count in Counter(filter(None, names)).items() if count > 1]:
-        raise InvalidInput(f"two columns are called {twice[0]!r}; rename one")
-    return names
+def _rows(dialect: _CsvDialect, lines: Iterable[str], name: str, width: int, number: int) -> Iterator[Row]:
+    """Yield the rows that are not blank, from line `number` on. Warns once if quotes seem to enclose whole rows."""
+    consumed: list[str] = []  # the lines of the current row
+
+    def recorded() -> Iterator[str]:
+        for line in lines:
+            consumed.append(line)
+            yield line
+
+    after_gap = has_warned = False
+    try:
+        for cells in dialect.rows(recorded()):
+            found = [(number, cells)]
+            if len(consumed) > 1 and _are_whole_rows(dialect, consumed, width):
+                outcome = "are read as one row; if they are rows, put each such cell in quotes and double its own"
+                if dialect.delimiter == "\t" and {line.count("\t") for line in consumed if line.strip()} == {width - 1}:
+                    found = [(at, line.rstrip("\r\n").split("\t")) for at, line in enumerate(consumed, number)]
+                    outcome = "are read as separate rows, with the quotes as text"
+                if not has_warned:
+                    where = f"{name}: two quotes enclose lines {number} to {number + len(consumed) - 1}"
+                    warnings.warn(f"{where}, which {outcome}", DataWarning, stacklevel=1)
+                    has_warned = True
+            for at, row in found:
+                is_blank = not any(cell.strip() for cell in row)
+                if not is_blank:
+                    yield Row(at, row, after_gap)
+                after_gap = is_blank
+            number += len(consumed)
+            consumed.clear()
+    except csv.Error as error:
+        raise InvalidInput(f"{name}, line {number}: {error}; escape a quote inside a cell by doubling it") from None
+
+
+def _are_whole_rows(dialect: _CsvDialect, lines: Sequence[str], width: int) -> bool:
+    """Return whether the lines of one quoted row look like rows themselves, as between two stray quotes."""
+    lines = [line for line in lines if line.strip()]
+    if width == 1:  # any line could be a row, so look for quoted speech, which ends with its sentence
+        return lines[-1].rstrip().endswith(('."', '!"', '?"')) and all(line.rstrip()[-1] in '.!?"' for line in lines)
+    # In prose a space follows a comma, and in code tabs begin a line.
+    is_prose = dialect.delimiter != "\t" and not dialect.skips_space
+    separator = re.escape(dialect.delimiter) + ("(?! )" if is_prose else "")
+    whole = sum(len(re.findall(separator, line.lstrip("\t"))) == width - 1 for line in lines)
+    return 3 * whole > 2 * len(lines)
 
 
 def _detect_dialect(sample: Sequence[str], name: str, *, has_table_extension: bool) -> _CsvDialect:
@@ -91,7 +119,7 @@ def _detect_dialect(sample: Sequence[str], name: str, *, has_table_extension: bo
     for dialect in map(_dialect_for, _DELIMITERS, itertools.repeat(sample)):
         rows = _sampled(dialect, sample) or []
         if (width := _usual_width(rows)) > 1:
-            header = next((index for index, row in enumerate(rows) if is_header(row, width)), len(rows))
+            header = next((index for index, row in enumerate(rows) if len(row) >= width), len(rows))
             table = rows[header:]
             alike = sum(len(row) == width for row in table)
             fits[dialect] = alike == len(table), alike / len(rows)
@@ -137,14 +165,3 @@ def _usual_width(rows: Sequence[Sequence[str]] | None) -> int:
     """Return the most common row width. Ties go to the first width above 1."""
     widths = Counter(len(row) for row in rows or ())
     return max(widths, key=lambda width: (widths[width], width > 1), default=1)
-
-
-def is_header(row: Sequence[str], width: int) -> bool:
-    """Return whether a row is a header: full width and without gaps, apart from pandas' unnamed index."""
-    filled = [bool(cell.strip()) for cell in row]
-    first, last = filled.index(True), len(filled) - filled[::-1].index(True)
-    return len(row) >= width and all(filled[first:last]) and (last - first > 1 or width == 1 or first > 0)
-
-
-def _bad_row(name: str, rows: Iterator[list[str]], skipped: int, problem: str) -> InvalidInput:
-    return InvalidInput(f"{name}, line {rows.line_num + skipped}: {problem}")  # type: ignore[attr-defined]

@@ -30,20 +30,22 @@ class DataFiles(Iterable[dict[str, Any]]):
     Raises InvalidInput, with the file and line, for unreadable or empty files.
     """
 
-    def __init__(self, paths: Iterable[str | Path], columns: Columns | None = None) -> None:
+    def __init__(self, paths: Iterable[str | Path], columns: Columns | None = None, *, header: bool = True) -> None:
         self.paths = [path for given in paths for path in _expanded(given)]
         self._columns = parse_columns(columns)
+        self._header = header
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         for path in self.paths:
             count = 0
-            for count, example in enumerate(read_file(path), 1):
+            for count, example in enumerate(read_file(path, header=self._header), 1):
                 try:
                     yield renamed(example, self._columns) if self._columns else example
                 except InvalidInput as error:
                     raise InvalidInput(f"{path}, example {count}: {error}") from None
             if not count:
-                raise InvalidInput(f"{path}: the file contains no examples; write one JSON object per line")
+                advice = "write one JSON object per line, or a table with rows below its header"
+                raise InvalidInput(f"{path}: the file contains no examples; {advice}")
 
     @property
     def can_be_read_again(self) -> bool:
@@ -51,22 +53,24 @@ class DataFiles(Iterable[dict[str, Any]]):
         return all(os.path.isfile(path) for path in self.paths)
 
 
-def read_examples(*paths: str | Path, columns: Columns | None = None) -> DataFiles:
+def read_examples(*paths: str | Path, columns: Columns | None = None, header: bool = True) -> DataFiles:
     """The examples of data files: JSON, CSV, TSV, Excel, Parquet or Arrow, compressed or not; `-` is standard input.
 
     A path may be a pattern: "data/*.csv". `columns` maps names: `{"question": "prompt"}` or "question=prompt".
+    With `header=False` every row of a table is an example, with the fields `column1`, `column2` and so on, which
+    `columns` can take by position: "question=1,answer=2".
     """
-    return DataFiles(paths, columns)
+    return DataFiles(paths, columns, header=header)
 
 
-def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
+def read_file(path: str | Path, *, header: bool = True) -> Iterator[dict[str, Any]]:
     """Yield one file's examples without column mapping."""
     with opened(path) as source:
         if source.is_parquet or source.is_arrow:
             yield from read_columnar(source)
             return
         if source.is_workbook:
-            yield from warn_of_summary_rows(read_workbook(source), source.name)
+            yield from warn_of_summary_rows(read_workbook(source, header=header), source.name)
             return
         source.refuse_other_kinds()
         if _is_json(source):
@@ -78,7 +82,8 @@ def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
             line = 'python -c "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin)))"'
             raise InvalidInput(f"{source.name}: YAML; convert it: {line} < {path} > {Path(path).stem}.json")
         with source.text(page_of(source), newline="") as text:
-            yield from warn_of_summary_rows(read_table(text, has_table_extension=suffix in _TABLES), source.name)
+            rows = read_table(text, has_table_extension=suffix in _TABLES, header=header)
+            yield from warn_of_summary_rows(rows, source.name)
 
 
 def _is_json(source: Source) -> bool:

@@ -6,10 +6,12 @@ example, such a file would score 0 without an error.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets.field_names import is_common_name, shape_of
 
 #: Common keys for the list of examples.
 _HOLDERS = frozenset(
@@ -20,6 +22,7 @@ _HOLDERS = frozenset(
 #: Lists of objects that belong to one example.
 _PARTS = frozenset({"messages", "conversation", "conversations", "turns", "dialog", "dialogue", "history", "tools"})
 _LABEL = "answer"
+_MANY_KEYS = 20  # more numbered keys than one example has choices
 _BY_ROWS = 'write it with df.to_json("data.jsonl", orient="records", lines=True)'
 
 
@@ -46,10 +49,29 @@ def examples_within(value: dict[str, Any], error: Callable[[str], InvalidInput])
     if holders:
         examples: list[dict[str, Any]] = lists[holders[0]]
         return examples
-    by_name = list(value.values())
-    if len(by_name) > 1 and _are_objects(by_name) and all(_LABEL in row for row in by_name):
-        raise error("its examples are keyed by name; convert it: jq -c '.[]' FILE > data.jsonl")
+    nested = {f".{name}": inner for name, inner in value.items() if is_example_list(name) and isinstance(inner, dict)}
+    for path, inner in {**nested, "": value}.items():
+        if _is_keyed_by_id(inner):
+            are_objects = _are_objects(list(inner.values()))
+            rows = f"{path or '.'}[]" if are_objects else f"{path or '.'} | to_entries[]"
+            raise error(f"its examples are keyed by name; convert it: jq -c '{rows}' FILE > data.jsonl")
     return [value]
+
+
+def _is_keyed_by_id(value: Mapping[str, Any]) -> bool:
+    """Return whether an object's keys identify examples, instead of naming the fields of one."""
+    records = [one for one in value.values() if isinstance(one, dict) and one]
+    if len(records) == len(value) > 1 and all(_LABEL in record for record in records):
+        return True
+    shapes = [shape_of(name) for name in value]
+    if len(value) >= _MANY_KEYS and len(set(shapes)) == 1 and shapes[0]:
+        return True
+    if any(is_common_name(name) and not shape for name, shape in zip(value, shapes, strict=True)):
+        return False
+    if len(records) > 1 and 2 * len(records) > len(value):
+        fields = Counter(name for record in records for name in record)
+        return 2 * max(fields.values()) > len(records)
+    return bool(value) and all(shapes) and (len(records) == len(value) or {*shapes} <= {"number", "sentence"})
 
 
 def _are_objects(rows: Any) -> bool:
@@ -62,8 +84,10 @@ def _is_by_column(value: Mapping[str, Any]) -> bool:
     if not columns:
         return False
     if all(isinstance(column, dict) for column in columns):
-        numbered = [str(number) for number in range(len(columns[0]))]
-        return bool(numbered) and all(list(column) == numbered for column in columns)
+        index = list(columns[0])
+        has_ids = len(columns) > 1 and any(map(is_common_name, value)) and not any(map(shape_of, value))
+        is_index = all(key.isdigit() or (has_ids and shape_of(key)) for key in index)
+        return bool(index) and is_index and all(list(column) == index for column in columns)
     if {"columns", "data"} <= value.keys() <= {"columns", "index", "data"}:
         return True
     return (

@@ -46,6 +46,8 @@ def warn_of_summary_rows(rows: Iterable[dict[str, str]], name: str) -> Iterator[
 def _is_units(first: Mapping[str, str], others: list[dict[str, str]]) -> bool:
     """Whether a row lists units: it has one in a column where other rows do not, and no example text."""
     filled = {key: cell.strip() for key, cell in first.items() if cell.strip(" -")}
+    if not filled:  # only dashes, for columns without a unit
+        return True
     numeric = {key for key in first if all(_number(row[key]) is not None for row in others)}
     units = {
         key

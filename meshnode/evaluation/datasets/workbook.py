@@ -6,21 +6,20 @@ import datetime
 import io
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
-from itertools import chain, islice
 from typing import Any
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets.code_pages import DataWarning
-from meshnode.evaluation.datasets.csv_reader import SAMPLE_LINES, column_names, is_header
 from meshnode.evaluation.datasets.file_source import Source
+from meshnode.evaluation.datasets.table_layout import Row, examples_of
 
 _PADDED = re.compile(r"0+(?:\.(0+))?")
 _PERCENT = re.compile(r"0(?:\.0+)?%")
 
 
-def read_workbook(source: Source) -> Iterator[dict[str, str]]:
+def read_workbook(source: Source, *, header: bool = True) -> Iterator[dict[str, str]]:
     """Yield the rows of the first visible sheet that has any. Raises InvalidInput."""
     import openpyxl  # type: ignore[import-untyped,import-not-found,unused-ignore] # no stubs; slow to import
 
@@ -39,9 +38,9 @@ def read_workbook(source: Source) -> Iterator[dict[str, str]]:
                 message = f"{source.name}: reading the sheet {sheets[0].title!r}, not {others}; move another one first"
                 warnings.warn(message, DataWarning, stacklevel=1)
             for sheet in sheets[:1]:
-                yield from _examples(_rows(sheet, formulas[sheet.title]))
-    except InvalidInput as error:
-        raise InvalidInput(f"{source.name}: {error}") from None
+                yield from _examples(_rows(sheet, formulas[sheet.title], source.name), source.name, header=header)
+    except (InvalidInput, DataWarning):  # the latter where warnings are errors
+        raise
     except Exception as error:  # openpyxl passes on whatever its zip and XML readers raise
         raise InvalidInput(f"{source.name}: damaged Excel workbook ({error}); save it again as .xlsx") from None
 
@@ -51,37 +50,34 @@ def _has_cells(sheet: Any) -> bool:
     return any(value is not None for row in sheet.iter_rows(values_only=True) for value in row)
 
 
-def _rows(sheet: Any, formulas: Any) -> Iterator[tuple[int, list[str]]]:
+def _rows(sheet: Any, formulas: Any, name: str) -> Iterator[Row]:
     """Yield each non-blank row with its number."""
     formulas.reset_dimensions()
     written = enumerate(formulas.iter_rows(), 1)  # advanced only to explain a cell without a value
+    previous = 0
     for number, cells in enumerate(sheet.iter_rows(), 1):
         if blanks := [cell for cell in cells if cell.value is None and cell.data_type == "n" and hasattr(cell, "row")]:
             row = next(row for at, row in written if at == number)
             if unsaved := next((cell for cell in blanks if row[cell.column - 1].data_type == "f"), None):
-                raise InvalidInput(
-                    f"the formula in {unsaved.coordinate} has no stored result; open the workbook and save it again"
-                )
+                problem = f"the formula in {unsaved.coordinate} has no stored result"
+                raise InvalidInput(f"{name}: {problem}; open the workbook and save it again")
         if failed := next((cell for cell in cells if cell.data_type == "e"), None):
             warnings.warn(f"the workbook has cells with the error {failed.value}", DataWarning, stacklevel=1)
         texts = [_text_of(cell.value, cell.number_format or "") for cell in cells]
         while texts and not texts[-1].strip():
             texts.pop()
         if texts:
-            yield number, texts
+            yield Row(number, texts, after_gap=number > previous + 1)
+            previous = number
 
 
-def _examples(rows: Iterator[tuple[int, list[str]]]) -> Iterator[dict[str, str]]:
-    sample = list(islice(rows, SAMPLE_LINES))
-    width = min(2, max((len(row) for _, row in sample), default=1))  # a title has one cell
-    start = next((at for at, (_, row) in enumerate(sample) if is_header(row, width)), None)
-    if start is None:
-        raise InvalidInput("no row names all columns; add a header row")
-    names = column_names(sample[start][1])
-    for number, row in chain(sample[start + 1 :], rows):
-        if len(row) > len(names):
-            raise InvalidInput(f"row {number} has a cell beyond the columns {', '.join(names)}; give it a header")
-        yield {name: row[at] if at < len(row) else "" for at, name in enumerate(names) if name}
+def _examples(rows: Iterator[Row], name: str, *, header: bool) -> Iterator[dict[str, str]]:
+    def check(row: Row, names: Sequence[str]) -> None:
+        if len(row.cells) > len(names):
+            columns = ", ".join(names)
+            raise InvalidInput(f"{name}: row {row.number} has a cell beyond the columns {columns}; give it a header")
+
+    return examples_of(rows, name, header=header, width=None, check=check)
 
 
 def _text_of(value: Any, number_format: str) -> str:

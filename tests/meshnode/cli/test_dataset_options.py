@@ -125,3 +125,16 @@ async def test_a_type_mismatch_suggests_a_column_mapping(meshnode: CommandLine, 
     assert "convert the column: --map spam:bool=spam" in (await meshnode.run(*arguments)).err
     fixed = await meshnode.run(*arguments, "--map", "spam:bool=spam")
     assert "score     100.00" in fixed.out
+
+
+async def test_a_table_without_a_header_is_read_by_position(meshnode: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(APP)
+    (tmp_path / "dev.csv").write_text("1,a,\n2,b,B\n")
+    arguments = ("run", "qa", "dev.csv", "--app", "app:app", "--map", "question=2", "--out", "out.jsonl")
+    assert (
+        "looks like data (1, a); if the table has no header, pass --no-header" in (await meshnode.run(*arguments)).err
+    )
+    done = await meshnode.run(*arguments, "--no-header")
+    assert done.code == 0, done.err
+    rows = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
+    assert [(row["column1"], row["question"], row["column3"]) for row in rows] == [("1", "a", ""), ("2", "b", "B")]

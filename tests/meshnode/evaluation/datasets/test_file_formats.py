@@ -128,6 +128,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("twice.csv", "question,question\na,b\n", "two columns are called 'question'"),
         ("comment.jsonl", '// all questions\n{"question": "a"}', "a comment, which JSON does not allow"),
         ("fence.jsonl", '```json\n{"question": "a"}\n```', "a code fence"),
+        ("fence.csv", "```csv\nquestion,answer\na,b\n```", "a code fence"),
         ("comma.jsonl", '{"question": "a"}\n{"question": "b",}\n', "line 2: JSON is malformed: expecting prop"),
         ("python.jsonl", "{'question': 'a'}", "Python-style quotes; write it with json.dumps"),
         ("word.jsonl", "{“question”: “a”}", "typographic quotes"),

@@ -89,6 +89,7 @@ def test_a_truncated_workbook_is_rejected(tmp_path):
         ("item,mass|tea,1|rice,2|salt,4|,7", "last row looks like totals"),
         ("item,mass|,kg|tea,1|rice,2", "first row looks like units"),
         ("item,mass|(name),(in pounds)|tea,1|rice,2", "first row looks like units"),
+        ("item,mass|,-|tea,1|rice,2", "first row looks like units"),
         ("item,mass|,furlongs|tea,1|rice,2", "first row looks like units"),
         ("question,answer|one,1|two,2|What is the total?,3", None),
         ("question,answer|Unit of mass?,kg|1+1?,2|2+2?,4", None),
