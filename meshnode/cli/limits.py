@@ -84,10 +84,10 @@ def spend(node: NodeTarget, as_json: bool, by: str, since: str | None) -> None:
         print_table(columns, [_row(by, one) for one in found])
         if unpriced := sum(one["unpriced_calls"] for one in found):
             print_status(f"{unpriced} calls used models without a known price: set price_input and price_output")
-        if cut_off := sum(one.get("cut_off_usd", 0.0) for one in found):
+        if unconfirmed := sum(one.get("unconfirmed_usd", 0.0) for one in found):
             print_status(
-                f"{dollars(cut_off)} of it is for calls in flight when their node stopped, counted at their "
-                "maximum cost"
+                f"a further {dollars(unconfirmed)} is unconfirmed: it was reserved for calls whose usage never "
+                "arrived, and counts against budgets"
             )
     else:
         print_status("no model was called in that period")

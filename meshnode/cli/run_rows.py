@@ -175,4 +175,6 @@ def format_spend(spent: Mapping[str, Any]) -> str:
     cost = dollars(spent["usd"])
     if unpriced:
         cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
+    if unconfirmed := spent.get("unconfirmed_usd"):
+        cost = f"{cost} (plus {dollars(unconfirmed)} unconfirmed)"
     return f"{cost}, {calls:,} calls, {tokens:,} tokens"

@@ -61,28 +61,26 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
 
 
 async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
-    """Return a run's spending as reported by the nodes that serve models, or None if there is none or it is unknown."""
-    request = spend_records.GetSpend("run", only=run_id)
+    """Return a run's spending as the nodes have recorded it, or None if there is none or it is unknown."""
+    return (await spent_by_run(mesh, run_id)).get(run_id)
+
+
+async def spent_by_run(mesh: Mesh, only: str = "") -> dict[str, Spent]:
+    """Return the known spending by run id: of one run, or else of the costliest ones."""
     here = mesh.request(mesh.me.node_id, GetOffers(), timeout_s=POLL_S)
     (offered,) = await asyncio.gather(here, return_exceptions=True)
     if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
-        return None
+        return {}
     nodes = {one.node_id for one in offered if one.offers}
-    if nodes:  # the first replica has the records of nodes that have left
-        nodes.update(member.node_id for member in replica_candidates(mesh)[:1])
+    nodes.update(member.node_id for member in replica_candidates(mesh))  # any node may hold records or copies
     try:
-        sums = await mesh_spend(mesh, {*nodes, mesh.me.node_id}, request, POLL_S)
+        sums = await mesh_spend(mesh, {*nodes, mesh.me.node_id}, spend_records.GetSpend("run", only=only), POLL_S)
     except MeshError:
-        return None
-    if not sums:
-        return None
-    return Spent(
-        usd=sum(one.money for one in sums) / NANO,
-        calls=sum(one.calls for one in sums),
-        prompt_tokens=sum(one.prompt for one in sums),
-        completion_tokens=sum(one.completion for one in sums),
-        unpriced_calls=sum(one.unpriced for one in sums),
-    )
+        return {}
+    return {
+        one.name: Spent(one.reported / NANO, one.calls, one.prompt, one.completion, one.unpriced, one.cut_off / NANO)
+        for one in sums
+    }
 
 
 def used_up(message: str) -> BudgetUsedUp | None:

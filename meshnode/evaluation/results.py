@@ -52,7 +52,8 @@ class Row(msgspec.Struct, frozen=True):
 class Spent(msgspec.Struct, frozen=True):
     """An evaluation's usage of mesh models, including retries.
 
-    usd: the cost of calls with known prices. unpriced_calls: the number of other calls.
+    usd: the reported cost of calls with known prices. unpriced_calls: the number of other calls.
+    unconfirmed_usd: the reservations of calls whose usage never arrived. A budget counts both amounts.
     """
 
     usd: float
@@ -60,6 +61,12 @@ class Spent(msgspec.Struct, frozen=True):
     prompt_tokens: int
     completion_tokens: int
     unpriced_calls: int = 0
+    unconfirmed_usd: float = 0.0
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields. "unconfirmed_usd" appears only if set."""
+        fields = msgspec.structs.asdict(self)
+        return {name: value for name, value in fields.items() if value or name != "unconfirmed_usd"}
 
 
 class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,7 +154,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
         if self.unable:
             value["unable"] = self.unable
         if self.spent is not None:
-            value["spent"] = msgspec.structs.asdict(self.spent)
+            value["spent"] = self.spent.to_json()
         return value
 
     def to_pandas(self) -> Any:

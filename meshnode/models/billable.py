@@ -32,6 +32,11 @@ def mark_reached(a_model: bool) -> None:
         reached.a_model = a_model
 
 
+def may_be_billed() -> bool:
+    """Return whether the current request has reached a model, or its provider does not report that."""
+    return (reached := _reached.get()) is None or reached.a_model is not False
+
+
 def mark_usage(usage: Usage | None) -> None:
     """Record the usage of the current request's response, which is billed even if its translation then fails."""
     if (reached := _reached.get()) is not None:

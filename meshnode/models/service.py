@@ -53,6 +53,7 @@ from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.models.server_pool import ServerPool
 from meshnode.models.stored_responses import HoldsResponse
 from meshnode.programs.tasks.abandoned import abandoned_runs
+from meshnode.programs.tasks.costs import MESH_MODEL_PREFIX, task_costs
 from meshnode.programs.tasks.observation import uncached_runs
 from meshnode.usage import Use
 
@@ -69,7 +70,6 @@ NEW_NODE_TIMEOUT_S = 2.0  # how long a request for an unknown model waits for th
 MAX_NEW_NODES = 8
 DISCOVER_S = 15.0
 MAX_LEFT = 1000
-MESH_MODEL_PREFIX = "mesh/"  # prefix of mesh model names in DSPy programs
 
 LocalEndpoint: TypeAlias = Endpoint | ServerPool | ModelGroup
 
@@ -141,6 +141,8 @@ class Models:
             self._finished()
             raise
         answer.when_read(self._finished)
+        if call.origin.mark:
+            answer.when_read(partial(_count_task_cost, call))
         return answer
 
     def _finished(self, *_: object) -> None:
@@ -221,7 +223,7 @@ class Models:
         return (usage.prompt * priced.usd_in + usage.completion * priced.usd_out) / 1e6 if priced is not None else None
 
     def price(self, uses: Iterable[Use]) -> None:
-        """Fill in the cost of mesh models used by DSPy programs, which only report tokens."""
+        """Estimate from its tokens the cost of DSPy usage that `task_costs` could not attribute to the task."""
         for use in uses:
             if use.model.startswith(MESH_MODEL_PREFIX) and not use.priced:
                 tokens = Usage(use.prompt_tokens, use.completion_tokens)
@@ -334,7 +336,7 @@ class Models:
         retiring = list(self._retiring)
         for task in retiring:
             task.cancel()
-        await asyncio.gather(*retiring, return_exceptions=True)
+        await asyncio.gather(*retiring, self.limits.abandoned.abort(), return_exceptions=True)
         for endpoint in self._endpoints.values():
             await endpoint.aclose()
         await self.limits.aclose()
@@ -410,6 +412,7 @@ class Models:
             async with asyncio.timeout(timeout_s):
                 for endpoint in self._endpoints.values():
                     await endpoint.statistics.idle()
+                await self.limits.abandoned.abort()
                 await self.limits.release_leases()
                 await self._spend_copies.push()
         except TimeoutError:
@@ -494,6 +497,11 @@ class Models:
 
     def _unknown(self, model: str) -> UnknownMethod:
         return no_such_model(model, {offer.model for _, offer in self.offers()})
+
+
+def _count_task_cost(call: Call, _: BaseException | None, usage: Usage | None) -> None:
+    if usage is not None and usage.money is not None:
+        task_costs.add(call.origin.mark, call.model, usage.money)
 
 
 def _gone(offer: Offer) -> Offer:

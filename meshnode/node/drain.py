@@ -73,7 +73,7 @@ class Drain:
         return sum(is_work(command) and (tools or command != TOOL) for command in commands)
 
     def _in_flight(self) -> int:
-        return self._requests() + self._parts.models.in_flight
+        return self._requests() + self._parts.models.in_flight + len(self._parts.models.limits.abandoned)
 
     def _is_from_running_task(self, origin: Origin) -> bool:
         # A thread that a program started may know only its program or run, not its task.

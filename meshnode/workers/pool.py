@@ -19,6 +19,7 @@ from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloade
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.abandoned import abandoned_runs
+from meshnode.programs.tasks.costs import task_costs
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, run_s
 from meshnode.usage import Tally
@@ -211,6 +212,7 @@ class WorkerPool:
         self._assign()
         in_line = 0 if self._assignment.runs(job.number) else self._assignment.queued
         reply = await self._outcome(job)
+        task_costs.settle(task.mark, reply.account)
         return reply if in_line == reply.in_line else replace(reply, in_line=in_line)
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:

@@ -1,6 +1,7 @@
 """Mesh-wide limits on requests, tokens, concurrency and spending.
 
 middleware         reserves quota before each request and reports its usage
+abandoned_requests paid requests finish after their caller is gone
 service            admits or queues requests, and leases quota from the replicated ledger
 shares             this node's quota leases (no I/O), with their state in `leases`
 caller_queues      callers take turns while they wait for quota

@@ -99,6 +99,11 @@ class _LimitedBackend:
             return _limit_error(str(error), error.code)
         except InvalidInput as error:
             return _limit_error(str(error))
+        request = self._send(call, admission)
+        # Aborting a stream stops the generation, and aborting a free request frees its server.
+        return await (self._limits.abandoned.shield(request) if self._is_paid and not call.stream else request)
+
+    async def _send(self, call: Call, admission: _Admission | None) -> Answer:
         try:
             answer = await self._backend(call)
         except (Unreachable, Closed):
@@ -195,7 +200,7 @@ class _LimitedBackend:
                     cost = max(cost, self._unreported_cost(admission, usage))
                 risk, estimate = admission.risk, admission.estimate
                 self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
-        self._spending.record(self._name, call.origin, counted, cost)
+        self._spending.record(self._name, call.origin, counted, cost, is_confirmed=not usage.estimated)
         self._release(admission, self._estimator.counted(counted), cost or 0)
         usage.money, usage.details = cost, None
 

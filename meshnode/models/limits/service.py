@@ -22,6 +22,7 @@ from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
+from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
 from meshnode.models.limits.caller_queues import CallerQueues
@@ -72,6 +73,7 @@ class LimitService:
         self._node_id = node_id
         self._checkpoint = checkpoint
         self.queues = CallerQueues()
+        self.abandoned = AbandonedRequests()
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None
         self._next_poll_s = -math.inf

@@ -20,7 +20,7 @@ from meshnode.mesh import Request
 from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.request_types import Origin, Usage
 
-WRITE_S = 1.0  # flush interval, and so the most that a crash can lose
+WRITE_S = 0.1  # flush interval, and so the most that a crash can lose
 MAX_ROWS = 1000
 
 By: TypeAlias = Literal["model", "program", "run", "node", "user"]
@@ -30,6 +30,8 @@ _ADD = """INSERT INTO spent VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
     ON CONFLICT DO UPDATE SET calls = calls + excluded.calls, prompt = prompt + excluded.prompt,
     completion = completion + excluded.completion, money = money + excluded.money,
     unpriced = unpriced + excluded.unpriced"""
+_ADD_UNCONFIRMED = """UPDATE cut_off SET money = money + ?
+    WHERE rowid = (SELECT max(rowid) FROM cut_off WHERE (hour, model, program, run, node, user) = (?, ?, ?, ?, ?, ?))"""
 
 SUMS = "sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut)"
 ALL_ROWS = """(SELECT *, 0 AS cut FROM spent
@@ -39,7 +41,7 @@ ALL_ROWS = """(SELECT *, 0 AS cut FROM spent
 class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
     """Totals for one name. money: in nanodollars. unpriced: requests with an unknown price.
 
-    cut_off: the part of `money` charged, at worst-case price, for requests interrupted by a node crash.
+    cut_off: the unconfirmed part of `money`: reservations and estimates for requests whose usage never arrived.
     """
 
     name: str
@@ -49,6 +51,11 @@ class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
     money: int = 0
     unpriced: int = 0
     cut_off: int = 0
+
+    @property
+    def reported(self) -> int:
+        """The cost of the usage that servers have reported."""
+        return self.money - self.cut_off
 
     def plus(self, other: SpendTotal) -> SpendTotal:
         """Return the combined totals."""
@@ -85,13 +92,14 @@ class SpendRecords:
         self._pending: dict[tuple[int | str, ...], list[int]] = {}
         self._writing: asyncio.TimerHandle | None = None
 
-    def record(self, model: str, origin: Origin, usage: Usage, money: int | None) -> None:
+    def record(self, model: str, origin: Origin, usage: Usage, money: int | None, *, is_confirmed: bool = True) -> None:
         """Record one request. money: its cost in nanodollars, or None if unknown."""
-        one = SpendTotal(model, 1, usage.prompt, usage.completion, money or 0, int(money is None))
+        unconfirmed = 0 if is_confirmed else money or 0
+        one = SpendTotal(model, 1, usage.prompt, usage.completion, money or 0, int(money is None), unconfirmed)
         self.totals[model] = one if (known := self.totals.get(model)) is None else known.plus(one)
         key = (int(time.time() // 3600), model, origin.program, origin.run, origin.node, origin.user)
-        row = self._pending.setdefault(key, [0, 0, 0, 0, 0])
-        for at, amount in enumerate((1, one.prompt, one.completion, one.money, one.unpriced)):
+        row = self._pending.setdefault(key, [0] * 6)
+        for at, amount in enumerate((1, one.prompt, one.completion, one.money, one.unpriced, one.cut_off)):
             row[at] += amount
         if self._writing is None:
             self._writing = asyncio.get_running_loop().call_later(WRITE_S, self.write)
@@ -130,7 +138,10 @@ class SpendRecords:
         if self._pending:
             try:
                 with self.database.connection() as database:
-                    database.executemany(_ADD, [(*key, *row) for key, row in self._pending.items()])
+                    for key, (calls, prompt, completion, money, unpriced, unconfirmed) in self._pending.items():
+                        database.execute(_ADD, (*key, calls, prompt, completion, money - unconfirmed, unpriced))
+                        if unconfirmed and not database.execute(_ADD_UNCONFIRMED, (unconfirmed, *key)).rowcount:
+                            database.execute("INSERT INTO cut_off VALUES (?, ?, ?, ?, ?, ?, ?)", (*key, unconfirmed))
             except (sqlite3.Error, OSError) as error:
                 self._failed_writes.report(self, "model spend", error, self.write)
                 return

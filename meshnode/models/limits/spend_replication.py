@@ -24,7 +24,7 @@ from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, GetSp
 log = structlog.get_logger("meshnode.models.limits")
 
 REPLICAS = 3
-PUSH_INTERVAL_S = 2.0
+PUSH_INTERVAL_S = 0.5
 PUSH_TIMEOUT_S = 1.0
 PAGE_ROWS = 500
 

@@ -25,7 +25,7 @@ function drawCosts(spent, { limits, waiting }) {
       const [name, money, calls, tokens, limit] = row.children;
       setText(name, one.name);
       set(name, "title", one.name);
-      setText(money, one.calls && one.unpriced_calls < one.calls ? usd(one.usd) : "–");
+      setText(money, one.calls && one.unpriced_calls < one.calls ? spentOf({ ...one, unpriced_calls: 0 }) : "–");
       set(money, "title", one.unpriced_calls ? `the price of ${formatNumber(one.unpriced_calls)} calls is unknown` : null);
       setText(calls, one.calls ? formatNumber(one.calls) : "–");
       setText(tokens, one.calls ? `${count(one.prompt_tokens)} + ${count(one.completion_tokens)}` : "–");

@@ -40,6 +40,7 @@ from meshnode.server.responses import json_response
 
 MAX_BODY_BYTES = 64 * 1024
 REQUEST_TIMEOUT_S = 5.0
+_UNCONFIRMED = ("unconfirmed_usd", "cut_off_usd")  # the second is the name in earlier releases
 
 R = TypeVar("R")
 
@@ -128,12 +129,12 @@ class LimitRoutes:
             [
                 {
                     by: names.get(one.name, one.name),
-                    "usd": one.money / NANO,
+                    "usd": one.reported / NANO,
                     "calls": one.calls,
                     "prompt_tokens": one.prompt,
                     "completion_tokens": one.completion,
                     "unpriced_calls": one.unpriced,
-                    **({"cut_off_usd": one.cut_off / NANO} if one.cut_off else {}),
+                    **(dict.fromkeys(_UNCONFIRMED, one.cut_off / NANO) if one.cut_off else {}),
                 }
                 for one in ordered
             ]

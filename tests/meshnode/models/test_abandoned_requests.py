@@ -12,6 +12,7 @@ import pytest
 
 from meshnode.core.config.node import Config
 from meshnode.errors import BudgetUsedUp, MeshTimeout
+from meshnode.models.limits import abandoned_requests
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from meshnode.runs import load, newest
@@ -19,6 +20,11 @@ from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write
 from tests.waiting import until
 
 ROWS = [{"question": str(number), "answer": "hello"} for number in range(20)]
+
+
+@pytest.fixture(autouse=True)
+def _short_grace_for_paid_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(abandoned_requests, "FINISH_S", 0.05)
 
 
 def node(stub: Stub, *, http: bool = False) -> Node:

@@ -8,19 +8,27 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from consensus.machines.ledger import NANO, NONE
+from meshnode.account import Account
 from meshnode.core.config.node import Config
 from meshnode.errors import RemoteError
+from meshnode.evaluation.budget import spent_by_run, spent_on
+from meshnode.evaluation.results import Spent
+from meshnode.models.limits import abandoned_requests
 from meshnode.models.limits.accounts import server_account
 from meshnode.models.limits.learned_limits import reported_limits
+from meshnode.models.limits.prices import cost_of
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.models.request_types import Call, Form, Origin, Usage
 from meshnode.node import Node
+from meshnode.programs.tasks.costs import task_costs
+from meshnode.usage import Use
 from tests.meshnode.models.stub import Stub, chunk, completion, events, silence, whole
 from tests.meshnode.models.test_mesh import mesh
 from tests.waiting import until
@@ -47,14 +55,52 @@ async def test_hidden_input_stays_within_the_budget(hidden: dict[str, Any]) -> N
         assert spent_usd(node) == pytest.approx(0.804)
 
 
-async def test_ample_budget_does_not_limit_concurrency() -> None:
+async def test_ample_budget_does_not_limit_concurrency(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(abandoned_requests, "FINISH_S", 0.05)
     async with Stub(silence) as stub, mesh({"m": {"base": stub.base, **PRICED, "budget_usd": 100}}) as (node,):
         requests = [asyncio.ensure_future(node.models.ask(call())) for _ in range(20)]
         await until(lambda: stub.in_flight == 20)
         for request in requests:
             request.cancel()
         await asyncio.wait(requests)
+        await until(lambda: not node.models.limits.abandoned and not stub.in_flight)
         assert spent_usd(node) == pytest.approx(20 * 0.04096, rel=0.01), "each is charged its reservation"
+        spent = (await spent_by_run(node.mesh))[""]
+        assert (spent.usd, spent.unconfirmed_usd) == (0, spent_usd(node))
+
+
+@pytest.mark.parametrize("budget", [{}, {"budget_usd": 1}])
+async def test_request_of_a_cancelled_caller_is_charged_its_reported_cost(budget: dict[str, int]) -> None:
+    gate = asyncio.Event()
+
+    async def slow(request: Any, write: Any) -> None:
+        await gate.wait()
+        await completion("hello")(request, write)
+
+    prices = {"price_input": 0, "price_output": 1000, "price_cached": 0, **budget}
+    async with Stub(slow) as stub, mesh({"m": {"base": stub.base, **prices}}, {}) as nodes:
+        request = msgspec.structs.replace(call(max_tokens=100), origin=Origin(run="r"))
+        requests = [asyncio.ensure_future(node.models.ask(request)) for node in nodes]
+        await until(lambda: stub.in_flight == 2)
+        for one in requests:
+            one.cancel()
+        await until(lambda: len(nodes[0].models.limits.abandoned) == 2)
+        gate.set()
+        await until(lambda: not nodes[0].models.limits.abandoned)
+        assert await spent_on(nodes[1].mesh, "r") == Spent(0.004, 2, 18, 4, unconfirmed_usd=0)
+
+
+async def test_cached_and_shared_responses_cost_a_task_nothing() -> None:
+    prices = {"price_input": 0, "price_output": 1000, "price_cached": 0}
+    async with Stub(completion("hello")) as stub, mesh({"m": {"base": stub.base, **prices}}) as (node,):
+        requests = [msgspec.structs.replace(call(temperature=0), origin=Origin(mark=mark)) for mark in "abc"]
+        await asyncio.gather(*map(node.models.ask, requests))
+        accounts = [Account([Use("mesh/m", 1, 0, 9, 2)]) for _ in requests]
+        for mark, account in zip("abc", accounts, strict=True):
+            task_costs.settle(mark, account)
+            node.models.price(account.uses)
+        assert len(stub.asked) == 1
+        assert sorted(cost_of(account.uses[0]) for account in accounts) == [0, 0, 0.002]
 
 
 async def test_missing_usage_is_charged_as_reserved() -> None:
