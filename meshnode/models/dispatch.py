@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import MeshError, UnknownMethod
+from meshnode.errors import MeshError, Overloaded, UnknownMethod, Unreachable
 from meshnode.models.advertisements import combined_upstream
 from meshnode.models.error_messages import SERVER, format_wait_reason
 from meshnode.models.middleware.hedging import Hedges, hedged
@@ -20,7 +20,8 @@ from meshnode.models.retry_waiters import RetryWaiters
 from meshnode.models.routing import ModelLoadBalancer, RoutableEndpoint
 from meshnode.models.stored_responses import may_be_stored_elsewhere, reference_of
 from meshnode.models.tracing import answer_within, begin_span
-from meshnode.models.upstream_errors import is_busy, should_fail_over, summarize_error
+from meshnode.models.upstream_errors import summarize_error
+from meshnode.models.verdicts import Verdict, verdict_of
 
 
 class ModelDispatcher:
@@ -28,6 +29,7 @@ class ModelDispatcher:
 
     own: returns a model's local endpoint. others: returns its remote endpoints by node id. names: returns live members'
     names by node id. cache: the shared response cache. spans: the trace sink, or None to disable tracing.
+    absence: explains why a model has no endpoint, if its host is down.
     """
 
     def __init__(
@@ -37,7 +39,9 @@ class ModelDispatcher:
         names: Callable[[], Mapping[str, str]],
         cache: Cache | None,
         spans: SpanRecorder | None,
+        absence: Callable[[str], str] = lambda _: "",
     ) -> None:
+        self._absence = absence
         self._local = own
         self._remote = others
         self._names = names
@@ -57,22 +61,29 @@ class ModelDispatcher:
         """Try each endpoint once until one responds. Never backs off, since the caller can use another model."""
         # Skip model groups, or two groups could call each other in a cycle.
         failed = [target for target in self.endpoints_of(call.model) if target.offer().chooses]
-        outcome: Answer | MeshError = unknown(call.model)
+        absence = self._absence(call.model)
+        outcome: Answer | MeshError | None = Unreachable(absence) if absence else None
         if failed:
             outcome = UnknownMethod(f"{call.model} is itself a model group; list its models in any_of instead")
         holder = await self._routes.find_holder(call)
         while (chosen := self._choose(call, failed, holder)) is not None:
             failed.append(chosen.target)
+            result: Answer | MeshError
             try:
-                response = await chosen.answer(call)
+                result = await chosen.answer(call)
             except MeshError as error:
-                outcome = error
-                continue
-            is_miss = chosen.target.node_id != holder and may_be_stored_elsewhere(call, response)
-            if not is_miss or holder is None:  # the holder's failure is the one to report
-                outcome = response
-            if not is_miss and not should_fail_over(response.status):
+                result = error
+            if isinstance(result, Answer) and result.status < 400:
+                return result
+            is_miss = chosen.target.node_id != holder and may_be_stored_elsewhere(call, result)
+            # The holder's failure is the one to report, and a full endpoint is worth waiting for.
+            if outcome is None or not ((is_miss and holder is not None) or isinstance(outcome, Overloaded)):
+                outcome = result
+            if not is_miss and verdict_of(result, call) is Verdict.INVALID:
+                outcome = result
                 break
+        if outcome is None:
+            raise unknown(call.model)
         if isinstance(outcome, MeshError):
             raise outcome
         return outcome
@@ -112,10 +123,13 @@ class ModelDispatcher:
             return chosen
 
         def pause(pause_s: float) -> Awaitable[None]:
-            return self.waits.pause(call.model, tried[-1].last_failure, pause_s)
+            return self.waits.pause(call.model, absence() or (tried[-1].last_failure if tried else ""), pause_s)
+
+        def absence() -> str:
+            return "" if self._local(call.model) is not None else self._absence(call.model)
 
         tried: deque[_NamedEndpoint] = deque(maxlen=1)
-        answer, _ = await request_with_retry(call, choose, self.retry_policy, pause)
+        answer, _ = await request_with_retry(call, choose, self.retry_policy, pause, absence)
         return answer
 
     def _send_hedge(self, call: Call, used: list[RoutableEndpoint]) -> Awaitable[Answer] | None:
@@ -143,7 +157,7 @@ class _NamedEndpoint:
             error.args = (f"{self.endpoint}: {error}",)
             raise
         if answer.status >= 400:
-            problem = "refuses calls" if is_busy(answer.status) else "fails"
+            problem = "refuses calls" if verdict_of(answer) is Verdict.BUSY else "fails"
             self.last_failure = format_wait_reason(
                 self.endpoint, f"{SERVER} {problem} ({summarize_error(answer.status, answer.body or b'')})"
             )

@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable
 from time import monotonic
 
-from meshnode.models.request_types import Answer, Backend, Call, Usage
-from meshnode.models.upstream_errors import is_auth_error, is_busy, is_fault
+from meshnode.models.request_types import NATIVE_ONLY, Answer, Backend, Call, Usage
+from meshnode.models.verdicts import Verdict, verdict_of
 
 _DECAY_S = 30.0
-_UNSERVED = frozenset({401, 403, 404})  # wrong API key or model name: every request will fail
+_OPTIONAL_FORMS = NATIVE_ONLY | {"embeddings"}  # a working server may lack these routes
 _STALE_S = 10.0  # an older output rate is replaced, so that one response shows that a server has recovered
 _WEIGHT = 0.2  # weight of the newest sample in a moving average
 
@@ -27,24 +27,27 @@ class EndpointStatistics:
         self._tokens_at = -math.inf
         self._first_token_s = 0.0
         self._first_token_at = 0.0
-        self._key_rejected_at = -math.inf
+        self._unusable_at = -math.inf
 
     @property
-    def is_key_rejected(self) -> bool:
-        """Whether the server recently rejected this node's API key. Expires, so that the key is retried."""
-        return monotonic() - self._key_rejected_at < _DECAY_S
+    def is_unusable(self) -> bool:
+        """Whether the server recently lacked the model, or rejected the account. Expires, so that it is tried again."""
+        return monotonic() - self._unusable_at < _DECAY_S
 
-    def clear_key_rejection(self) -> bool:
-        """Clear a recorded API key rejection, and return whether there was one."""
-        was_locked, self._key_rejected_at = self.is_key_rejected, -math.inf
-        return was_locked
+    def clear_unusable(self) -> bool:
+        """Consider the endpoint usable again, and return whether it was not."""
+        was_unusable, self._unusable_at = self.is_unusable, -math.inf
+        return was_unusable
 
-    def record_status(self, status: int) -> None:
-        """Record a response status."""
-        if is_auth_error(status):
-            self._key_rejected_at = monotonic()
-        elif status < 400:
-            self._key_rejected_at = -math.inf
+    def record_response(self, call: Call, answer: Answer) -> bool:
+        """Record a response, and return whether the endpoint did its part."""
+        if answer.status < 400:
+            self._unusable_at = -math.inf
+            return True
+        verdict = verdict_of(answer)
+        if verdict.is_unusable and not (verdict is Verdict.MISSING and call.form in _OPTIONAL_FORMS and self.answered):
+            self._unusable_at = monotonic()
+        return answer.status < 500 and not verdict.is_outage
 
     @property
     def first_token_s(self) -> float:
@@ -91,12 +94,12 @@ def with_statistics(backend: Backend, statistics: EndpointStatistics) -> Backend
         try:
             answer = await backend(call)
         except BaseException as error:
-            statistics.ended(started_at, succeeded=False if is_fault(call, error) else None)
+            verdict = verdict_of(error, call)
+            statistics.ended(started_at, succeeded=False if verdict.is_outage and verdict is not Verdict.BUSY else None)
             raise
         if answer.body is None:
             statistics.first_token(monotonic() - started_at)
-        statistics.record_status(answer.status)
-        succeeded = answer.status < 500 and answer.status not in _UNSERVED and not is_busy(answer.status)
+        succeeded = statistics.record_response(call, answer)
         answer.when_read(
             lambda error, usage: statistics.ended(started_at, succeeded=succeeded and error is None, usage=usage)
         )

@@ -128,7 +128,7 @@ class Endpoint:
     @property
     def state(self) -> OfferState:
         """The server's health, as advertised."""
-        if self._breaker.is_open or self.statistics.is_key_rejected:
+        if self._breaker.is_open or self.statistics.is_unusable:
             return "failing"
         return "busy" if self._throttle.is_paused else "ok"
 
@@ -138,8 +138,8 @@ class Endpoint:
         return self.statistics.in_flight < int(self._throttle.allowed) and self.state == "ok"
 
     def try_again(self) -> bool:
-        """Clear the cooldown, circuit breaker and key rejection. Return whether any was active."""
-        found = self._throttle.clear_cooldown(), self._breaker.reset(), self.statistics.clear_key_rejection()
+        """Clear the cooldown, circuit breaker and rejection. Return whether any was active."""
+        found = self._throttle.clear_cooldown(), self._breaker.reset(), self.statistics.clear_unusable()
         return any(found)
 
     def offer(self) -> Offer:

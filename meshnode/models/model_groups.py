@@ -1,8 +1,10 @@
 """Model groups (`any_of`): one name whose requests are served by any of several models.
 
 `meshnode.node.controllers.model_choice` sets the `preferred` model from the statistics collected here; initially it is
-the first. On failure, the others are tried in order. An occasional request explores another model to refresh its
-statistics. A model that would be preferred if it were not failing or slower than usual is explored on a timer even
+the first. If it fails or has no room, the others are tried in order; a request queues only if none has room. An
+occasional request explores another model to refresh its statistics.
+
+A model that would be preferred if it were not failing or slower than usual is explored on a timer even
 under light traffic, and one good response restores its statistics, so it regains its traffic soon after it recovers.
 """
 
@@ -16,12 +18,12 @@ from time import monotonic
 import msgspec
 
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import MeshError
+from meshnode.errors import MeshError, Overloaded
 from meshnode.models.advertisements import Offer, OfferState, combined_upstream, next_version
 from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.stored_responses import IssuedIds, may_be_stored_elsewhere, reference_of
-from meshnode.models.upstream_errors import should_fail_over
+from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
 
 EXPLORE_INTERVAL_S = 20.0  # explore a model this long after its last request
 EXPLORE_ONE_IN = 20  # at most one in this many requests explores
@@ -129,23 +131,31 @@ class ModelGroup:
         return self._issued.issuer(reference) is not None
 
     async def _answer(self, call: Call) -> Answer:
-        outcome: Answer | MeshError | None = None
         reference = reference_of(call)
         issuer = self._issued.issuer(reference) if reference is not None else None
-        for model in self._order() if issuer is None else [issuer]:
-            try:
-                outcome = await self.ask_one(model, call)
-            except MeshError as error:
-                outcome = error
-                continue
-            if call.form == "responses":
-                self._issued.track(outcome, model)
-            if not should_fail_over(outcome.status) and not may_be_stored_elsewhere(call, outcome):
-                break
-        assert outcome is not None, "a model group must have at least one model"
-        if isinstance(outcome, MeshError):
-            raise outcome
-        return outcome
+        models = self._order() if issuer is None else [issuer]
+        at_once = call if len(models) == 1 else msgspec.structs.replace(call, may_wait=False)
+        outcomes: dict[str, Answer | MeshError] = {}
+        for model in models:
+            outcome = outcomes[model] = await self._outcome(model, at_once)
+            if _is_final(call, outcome):
+                return _result(outcome)
+        full = {model: one.retry_after_s for model, one in outcomes.items() if isinstance(one, Overloaded)}
+        for model in sorted(full, key=full.__getitem__) if at_once is not call else ():
+            outcome = outcomes[model] = await self._outcome(model, call)
+            if _is_final(call, outcome):
+                return _result(outcome)
+        # Prefer a failure that the originating node will retry.
+        return _result(max(reversed(outcomes.values()), key=lambda one: may_retry_here(one, verdict_of(one, call))))
+
+    async def _outcome(self, model: str, call: Call) -> Answer | MeshError:
+        try:
+            response = await self.ask_one(model, call)
+        except MeshError as error:
+            return error
+        if call.form == "responses":
+            self._issued.track(response, model)
+        return response
 
     async def ask_one(self, model: str, call: Call) -> Answer:
         """Send a request to one model and record the outcome. Raises the same errors as `Models.ask`."""
@@ -157,10 +167,12 @@ class ModelGroup:
         try:
             answer = await self._ask(msgspec.structs.replace(call, model=model))
         except BaseException as error:
-            seen.ended(began, monotonic(), succeeded=False if isinstance(error, MeshError) else None)
+            is_full = isinstance(error, Overloaded) and not call.may_wait
+            is_fault = verdict_of(error).blame != "request" and not is_full
+            seen.ended(began, monotonic(), succeeded=False if is_fault else None)
             self._notify()
             raise
-        is_callers_fault = 400 <= answer.status < 500 and not should_fail_over(answer.status)
+        is_callers_fault = answer.status >= 400 and not verdict_of(answer).is_outage
         succeeded = None if is_callers_fault else answer.status < 400
 
         def on_done(error: BaseException | None, usage: Usage | None) -> None:
@@ -240,3 +252,16 @@ class ModelGroup:
 
     async def aclose(self) -> None:
         """Do nothing, since a group holds no resources."""
+
+
+def _is_final(call: Call, outcome: Answer | MeshError) -> bool:
+    """Return whether a request has succeeded, or would fail on every model."""
+    if isinstance(outcome, Answer) and outcome.status < 400:
+        return True
+    return verdict_of(outcome, call) is Verdict.INVALID and not may_be_stored_elsewhere(call, outcome)
+
+
+def _result(outcome: Answer | MeshError) -> Answer:
+    if isinstance(outcome, MeshError):
+        raise outcome
+    return outcome

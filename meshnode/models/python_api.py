@@ -16,7 +16,8 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, Overloaded, R
 from meshnode.models.error_messages import format_upstream_error
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of, is_busy
+from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of
+from meshnode.models.verdicts import Verdict, verdict_of
 from meshnode.programs.tasks.observation import current_observer
 
 #: A single prompt, or a conversation of messages like {"role": "user", "content": "…"}.
@@ -113,21 +114,26 @@ async def embed(
 def exception_for(answer: Answer, body: bytes) -> MeshError:
     """Convert an error response to an exception."""
     error = error_of(body)
-    busy, headers = is_busy(answer.status), answer.headers
+    verdict, headers = verdict_of(answer), answer.headers
+    busy = verdict is Verdict.BUSY
     again_s = float(headers.get(RETRY_AFTER_MS, 0)) / 1000 if busy else 0.0
     payload, tried_s = str(error.get("message") or error.get("detail") or ""), float(headers.get(TRIED_S, 0))
     message = format_upstream_error(answer.endpoint, answer.status, payload, again_s=again_s, tried_s=tried_s)
-    match answer.status:
-        case 400 | 413 | 422:
+    match verdict:
+        case Verdict.INVALID | Verdict.UNSUPPORTED:
             return InvalidInput(message)
-        case 402 if error.get("reason") == BudgetUsedUp.code:  # a mesh budget, not a vendor's billing error
+        case Verdict.BUDGET if error.get("reason") == BudgetUsedUp.code:
             return BudgetUsedUp(message)
-        case 404:
+        case Verdict.NO_CREDIT:
+            return RemoteError(message, code="http_402")
+        case Verdict.KEY_REJECTED if answer.status != 403:
+            return RemoteError(message, code="http_401")
+        case Verdict.MISSING:
             return UnknownMethod(message)
-        case _ if busy:
+        case Verdict.BUSY:
             return Overloaded(message, retry_after_s=again_s)
-        case status:
-            return RemoteError(message, code=f"http_{status}")
+        case _:
+            return RemoteError(message, code=f"http_{answer.status}")
 
 
 async def _read(answer: Answer) -> dict[str, Any]:

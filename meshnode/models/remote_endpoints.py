@@ -174,6 +174,7 @@ class RemoteEndpoints:
         self._names = names
         self._by_model: dict[str, dict[str, RemoteEndpoint]] = {}
         self._count = 0
+        self._lost: dict[str, str] = {}  # by model, the name of the node that took its last endpoint down
 
     def merge(self, node_id: str, offers: Iterable[Offer]) -> set[str]:
         """Merge a node's offers, and return the models that became available there."""
@@ -189,6 +190,7 @@ class RemoteEndpoints:
                 continue
             if offer.state == "ok" and (known is None or known.advertised.state != "ok"):
                 available.add(offer.model)
+            self._lost.pop(offer.model, None)
             if known is not None:
                 known.update(offer)
             elif self._count < MAX_ENDPOINTS:
@@ -197,10 +199,22 @@ class RemoteEndpoints:
                 self._count += 1
         return available
 
-    def forget(self, node_id: str) -> None:
-        """Remove all endpoints of a departed node."""
-        for model in list(self._by_model):
+    def forget(self, node_id: str, *, has_crashed: bool = False) -> None:
+        """Remove all endpoints of a departed node. After a crash, remember the models that only it offered."""
+        for model, endpoints in list(self._by_model.items()):
+            if has_crashed and endpoints.keys() == {node_id} and len(self._lost) < MAX_ENDPOINTS:
+                self._lost[model] = self._names().get(node_id, node_id)
             self._remove(model, node_id)
+
+    def absence(self, model: str) -> str:
+        """Describe the outage that has left a model without endpoints; empty if there is none.
+
+        It ends when the model is offered again, or when a node of the same name is back without it.
+        """
+        name = self._lost.get(model)
+        if name is None or (name in self._names().values() and self._lost.pop(model)):
+            return ""
+        return f"{name}, the only node that offers the model {model!r}, is down; restart it, or add another"
 
     def _remove(self, model: str, node_id: str) -> None:
         endpoints = self._by_model.get(model, {})

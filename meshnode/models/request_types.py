@@ -69,6 +69,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     timeout_s: total timeout; None uses the endpoint's setting.
     reuse: whether an identical request's response may be reused; None allows it for embeddings and temperature 0.
     cache_control: the client's `Cache-Control` header.
+    may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
     """
 
     model: str
@@ -80,6 +81,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     timeout_s: float | None = None
     reuse: bool | None = None
     cache_control: str = ""
+    may_wait: bool = True
 
     @cached_property
     def fields(self) -> Mapping[str, msgspec.Raw]:

@@ -1,8 +1,8 @@
 """Several servers for one model on one node, such as one for each GPU.
 
-Peers see a single endpoint with the slots of all healthy servers, and this node balances among them. A request that a
-server did not work on moves to the next one immediately. After any other failure only the originating node retries, and
-the pool sends that retry to a different server.
+Peers see a single endpoint with the slots of all healthy servers, and this node balances among them. A failed request
+moves to the next server immediately, unless it is invalid. Only the originating node retries, and a retry that may be
+billed goes to one server, the one that has failed that request least recently.
 """
 
 from __future__ import annotations
@@ -22,11 +22,9 @@ from meshnode.models.prefix_balancer import PrefixBalancer
 from meshnode.models.prompt_prefixes import prompt_of
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.stored_responses import may_be_stored_elsewhere, reference_of
-from meshnode.models.upstream_errors import is_auth_error, is_busy
-from meshnode.recovery import Category
+from meshnode.models.verdicts import Verdict, verdict_of
 
 MAX_FAILED_REQUESTS = 1024
-_UNSERVED = (Category.UNREACHED, Category.BUSY)
 
 
 class ServerPool:
@@ -42,7 +40,7 @@ class ServerPool:
         self.statistics = EndpointStatistics(changed)
         self._by_url = {str(server.settings.base): server for server in servers}
         self._balancer = PrefixBalancer()
-        self._failed: OrderedDict[int, set[str]] = OrderedDict()  # servers that failed a request, by its body's hash
+        self._failed: OrderedDict[int, list[str]] = OrderedDict()  # servers that failed a request, by its body's hash
         self._version = 0
         self._backend = with_statistics(self._send, self.statistics)
 
@@ -52,33 +50,38 @@ class ServerPool:
 
     async def _send(self, call: Call) -> Answer:
         prompt, holder = prompt_of(call), await self._holder(reference_of(call))
-        failed = self._failed.pop(hash(call.body), set()) if self._failed else set()
+        failed = self._failed.pop(hash(call.body), []) if self._failed else []
         untried = dict(self._by_url)
-        outcomes: list[Answer | MeshError] = []
+        outcomes: list[tuple[int, Answer | MeshError]] = []  # with their ranks as a reason to report
         while untried:
             if holder is not None and holder in untried:
                 url = holder
             else:
-                urls = [url for url in untried if url not in failed] or untried
+                urls = [url for url in untried if url not in failed] or [min(untried, key=failed.index)]
                 url = self._balancer.choose(prompt, call.origin, {url: untried[url].offer() for url in urls})
             outcome: Answer | MeshError
             try:
                 outcome = await self._balancer.tracked(untried.pop(url).answer, prompt, url)(call)
             except MeshError as error:
                 outcome = error
+            if isinstance(outcome, Answer) and outcome.status < 400:
+                return outcome
+            verdict = verdict_of(outcome, call)
             if url != holder and may_be_stored_elsewhere(call, outcome):
-                outcomes.append(outcome)
+                outcomes.append((0, outcome))
                 continue
-            outcomes.insert(0, outcome)  # a better reason to report than a server that lacks a stored response
-            if not _is_unserved(outcome):
-                if isinstance(outcome, MeshError) or outcome.status >= 500:
-                    self._failed[hash(call.body)] = failed | {url}
-                    if len(self._failed) > MAX_FAILED_REQUESTS:
-                        self._failed.popitem(last=False)
+            outcomes.append((3 if verdict is Verdict.INVALID else 1 + verdict.is_transient, outcome))
+            if verdict.may_be_billed:
+                failed = [*(one for one in failed if one != url), url]
+                self._failed[hash(call.body)] = failed
+                if len(self._failed) > MAX_FAILED_REQUESTS:
+                    self._failed.popitem(last=False)
+            if verdict is Verdict.INVALID or (verdict.may_be_billed and untried.keys() <= set(failed)):
                 break
-        if isinstance(outcomes[0], MeshError):
-            raise outcomes[0]
-        return outcomes[0]
+        outcome = max(reversed(outcomes), key=lambda one: one[0])[1]
+        if isinstance(outcome, MeshError):
+            raise outcome
+        return outcome
 
     async def _holder(self, reference: str | None) -> str | None:
         if reference is not None:
@@ -103,7 +106,7 @@ class ServerPool:
         return any(server.is_free for server in self.servers)
 
     def try_again(self) -> bool:
-        """Clear every server's cooldown, circuit breaker and key rejection. Return whether any was active."""
+        """Clear every server's cooldown, circuit breaker and rejection. Return whether any was active."""
         return sum(server.try_again() for server in self.servers) > 0
 
     def offer(self) -> Offer:
@@ -141,10 +144,3 @@ class ServerPool:
     async def aclose(self) -> None:
         """Close the servers' endpoints."""
         await asyncio.gather(*(server.aclose() for server in self.servers))
-
-
-def _is_unserved(outcome: Answer | MeshError) -> bool:
-    """Return whether a server failed without working on the request, so that trying another costs nothing."""
-    if isinstance(outcome, MeshError):
-        return outcome.category in _UNSERVED or outcome.code == "bad_answer"
-    return is_busy(outcome.status) or is_auth_error(outcome.status) or outcome.status == 404

@@ -1,16 +1,15 @@
-"""Interprets each vendor's error responses: whether to retry, and when.
+"""Reads each vendor's error responses: the message, the retry delay and stated quotas. `verdicts` interprets them.
 
-The result is normalized to two headers that middleware, peers and the vendors' SDKs all understand:
+Retry hints are normalized to two headers that middleware, peers and the vendors' SDKs all understand:
 
     x-should-retry: false    permanent: credit, daily quota or retries are exhausted
     retry-after-ms           milliseconds to wait before retrying
 
-| vendor | retry delay | permanent errors |
-|---|---|---|
-| OpenAI and most | `retry-after` (seconds or date), `x-ratelimit-reset-…` ("6m0s"), or the message | billing codes |
-| Azure | `retry-after-ms` | |
-| Anthropic | `retry-after`; 529 means overloaded | a 429 without it (spend limit) |
-| Gemini | `RetryInfo.retryDelay` in the body ("34.07s") | a daily or zero quota |
+| vendor | retry delay |
+|---|---|
+| OpenAI, Anthropic and most | `retry-after` (seconds or date), `x-ratelimit-reset-…` ("6m0s"), or the message |
+| Azure | `retry-after-ms` |
+| Gemini | `RetryInfo.retryDelay` in the body ("34.07s") |
 
 Gemini's per-minute quotas are converted to OpenAI's `x-ratelimit-limit-requests` and `-tokens` headers.
 """
@@ -20,16 +19,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from email.utils import parsedate_to_datetime
-from functools import cache
 from time import time
 from typing import Any
 
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import MeshError, MeshTimeout
-from meshnode.models.request_types import Call
-from meshnode.recovery import Category, RetryCondition, category_of_status
 
 SHOULD_RETRY = "x-should-retry"
 RETRY_AFTER_MS = "retry-after-ms"
@@ -37,24 +32,12 @@ TRIED_S = "x-meshnode-tried-s"  # time spent retrying, for local callers
 LONGEST_WAIT_S = 3600.0
 NO_SUCH_PATH = frozenset({404, 405, 501})  # statuses of a server that lacks an API format
 
-_FAULTS = (Category.UNREACHED, Category.FAILED, Category.PROGRAM)  # PROGRAM: an error in the server's code
-
-_FINAL_CODES = frozenset(
-    {
-        "insufficient_quota",
-        "billing_hard_limit_reached",
-        "billing_not_active",
-        "account_deactivated",
-        "access_terminated",
-        "credit_balance_too_low",
-        "spend_limit_reached",
-    }
-)
 _STATUS = {
     "rate_limit_error": 429,
     "overloaded_error": 529,
     "invalid_request_error": 400,
     "authentication_error": 401,
+    "billing_error": 402,
     "permission_error": 403,
     "not_found_error": 404,
     "rate_limit_exceeded": 429,
@@ -65,54 +48,6 @@ _STATUS = {
 }
 _DURATION = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m(?!s))?(?:(\d+(?:\.\d+)?)s)?(?:(\d+(?:\.\d+)?)ms)?")
 _IN_WORDS = re.compile(r"(?:try again|retry)(?: your request)? (?:in|after) ((?:\d+(?:\.\d+)?(?:ms|[dhms]))+)", re.I)
-
-
-def is_fault(call: Call, error: BaseException) -> bool:
-    """Return whether an error indicates a server failure.
-
-    Cancellations, caller-set timeouts, invalid requests and local rejections do not.
-    """
-    if isinstance(error, MeshTimeout):
-        return call.timeout_s is None
-    return isinstance(error, MeshError) and error.category in _FAULTS
-
-
-@cache
-def is_busy(status: int) -> bool:
-    """Return whether a status means temporary overload."""
-    return category_of_status(status) is Category.BUSY
-
-
-@cache
-def is_retryable(status: int) -> bool:
-    """Return whether a status is retryable on the same endpoint by default."""
-    return category_of_status(status).helps is RetryCondition.LATER
-
-
-def is_auth_error(status: int) -> bool:
-    """Return whether a status means that the API key was rejected."""
-    return status in (401, 403)
-
-
-def should_fail_over(status: int) -> bool:
-    """Return whether to try another endpoint: this one is failing, overloaded or rejects its API key."""
-    return is_retryable(status) or is_auth_error(status)
-
-
-def with_retry_headers(api: str, status: int, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
-    """Return an error response's headers with normalized retry and rate limit headers added."""
-    result = {name: value for name, value in headers.items() if name != RETRY_AFTER_MS}  # it may not be a number
-    if not is_retryable(status) or result.get(SHOULD_RETRY) == "false":
-        return result
-    error = error_of(body)
-    wait_s = retry_delay(headers, error)
-    for what, quota in _quotas(error):
-        result.setdefault(f"x-ratelimit-limit-{what}", quota)
-    if _is_final(api, status, error, wait_s):
-        result[SHOULD_RETRY] = "false"
-    elif wait_s is not None:
-        result[RETRY_AFTER_MS] = str(round(min(wait_s, LONGEST_WAIT_S) * 1000))
-    return result
 
 
 def status_of_error(body: bytes) -> int:
@@ -140,7 +75,7 @@ def _waits(headers: Mapping[str, str], error: Mapping[str, Any]) -> Iterator[flo
     if after := headers.get("retry-after"):
         yield _number(after)
         yield _until(after)
-    for detail in _details(error):
+    for detail in details_of(error):
         if isinstance(delay := detail.get("retryDelay"), str):
             yield seconds(delay)
     for what in ("requests", "tokens"):
@@ -159,31 +94,23 @@ def seconds(duration: str) -> float | None:
     return ((days * 24 + hours) * 60 + minutes) * 60 + whole + thousandths / 1000
 
 
-def _is_final(api: str, status: int, error: Mapping[str, Any], wait_s: float | None) -> bool:
-    if {str(error.get("code")), str(error.get("type"))} & _FINAL_CODES:
-        return True
-    if status == 429 and str(error.get("message")).lower().startswith("request too large"):
-        return True  # larger than a whole minute's tokens
-    if api == "anthropic":
-        return status == 429 and wait_s is None
-    return any("PerDay" in str(one) or one.get("quotaValue") == "0" for one in _violations(error))
-
-
-def _quotas(error: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def stated_quotas(error: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield Gemini's per-minute request and token quotas."""
-    for one in _violations(error):
+    for one in quota_violations(error):
         name, quota = str(one.get("quotaId")), str(one.get("quotaValue"))
         if "PerMinute" in name and quota.isdecimal() and quota != "0":
             yield "tokens" if "Tokens" in name else "requests", quota
 
 
-def _violations(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    for detail in _details(error):
+def quota_violations(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the quotas that a Gemini error reports as exceeded."""
+    for detail in details_of(error):
         found = detail.get("violations")
         yield from (one for one in (found if isinstance(found, list) else ()) if isinstance(one, dict))
 
 
-def _details(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+def details_of(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Return the entries of a Gemini error's `details`."""
     details = error.get("details")
     return (one for one in (details if isinstance(details, list) else ()) if isinstance(one, dict))
 

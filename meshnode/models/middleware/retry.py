@@ -1,33 +1,35 @@
 """Retry and failover. Only this layer retries, because nested retries would multiply.
 
-Only possibly billed failures count against `attempts`: server errors, broken responses and timeouts. An unreachable or
-busy server did no work, so the request honours its retry delay, within the policy's time limits. Permanent errors are
-returned immediately, unless they come from endpoint settings (a rejected API key, a wrong URL), which may differ on
-another node. Nothing is retried after the first token.
+A request gives up only after it has tried every endpoint, unless it is invalid (`verdicts`). Only possibly billed
+failures count against `attempts`: server errors, broken responses and timeouts. An unreachable or busy server did no
+work, so the request honours its retry delay, within the policy's time limits. An endpoint that cannot serve the
+request, such as one without credit, is not tried again. Nothing is retried after the first token.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import Protocol, TypeVar
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
 from channels.rng import chance
 from meshnode.core.backoff import backoff_delay
-from meshnode.errors import MeshError, NoLeader, Unreachable
+from meshnode.errors import MeshError, Unreachable
 from meshnode.models.error_messages import format_retry_time
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.stored_responses import may_be_stored_elsewhere
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S, is_auth_error, is_busy, is_retryable
-from meshnode.recovery import Category, RetryCondition
+from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S
+from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
 
 
 class ModelRetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Retry policy for one request. Times are in seconds.
 
-    attempts: maximum possibly billed attempts. outage_s: maximum wait while no endpoint is reachable.
+    attempts: possibly billed attempts after which no endpoint gets a second one.
+    outage_s: maximum wait while no endpoint is reachable.
     total_s: overall deadline, including waits for busy servers, unless the request sets its own.
     first_pause_s, longest_pause_s: bounds of the exponential backoff used when the server gives no retry delay.
     """
@@ -55,82 +57,90 @@ async def request_with_retry(
     choose: Callable[[Collection[A]], A | None],
     policy: ModelRetryPolicy,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    absence: Callable[[], str] = lambda: "",
 ) -> tuple[Answer, A]:
-    """Retry a request, and return the final response and its endpoint, or raise the last error.
+    """Retry a request, and return the final response and its endpoint, or raise the most telling error.
 
     choose: picks an endpoint other than the failed ones, or returns None to back off. pause: sleeps for the backoff,
-    and may return early.
+    and may return early. absence: explains an outage that has left the model without endpoints, if there is one.
     """
     loop = asyncio.get_running_loop()
     began = loop.time()
     deadline = began + (call.timeout_s or policy.total_s)
-    outage_ends: float | None = None  # None if the last attempt reached an endpoint
-    failed: list[A] = []
-    excluded: list[tuple[Answer | MeshError, A]] = []  # endpoints that cannot serve this request
-    attempts, rounds = 0, 0
-    wait_s: float | None = None  # the shortest retry delay that a server requested
-    outcome: Answer | MeshError | None = None
+    outage_ends: float | None = None  # None if the last round reached an endpoint
+    failed: list[_Failure[A]] = []  # in this round
+    billed: list[_Failure[A]] = []
+    excluded: list[_Failure[A]] = []  # endpoints that cannot serve this request
+    rounds = 0
     while True:
-        target = choose([*failed, *(endpoint for _, endpoint in excluded)])
-        if target is None:
-            if excluded and not failed:
-                return _return_or_raise(*excluded[0])
-            if outcome is None:
-                raise Unreachable(f"no node offers the model {call.model!r} any more")
-            pause_s = _pause_s(policy, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)
-            if loop.time() + pause_s > min(deadline, outage_ends or deadline):
-                return _give_up(outcome, failed, loop.time() - began)
-            await pause(pause_s)
-            failed, wait_s, rounds = [], None, rounds + 1
-            continue
-        retry_after_s: float | None = None
-        try:
-            answer = await target.answer(call)
-        except MeshError as error:
-            if may_be_stored_elsewhere(call, error):
-                excluded.append((error, target))
-                continue
-            # An internal error on one server or node may not occur on another.
-            if error.helps in (RetryCondition.NEVER, RetryCondition.PERSON) and error.category is not Category.PROGRAM:
-                raise
-            if error.code in ("bad_answer", NoLeader.code):  # fail over, but do not wait for this endpoint
-                excluded.append((error, target))
-                continue
-            outcome, retry_after_s = error, error.retry_after_s or None
-            if error.category in (Category.UNREACHED, Category.STOPPING):
-                outage_ends = outage_ends or loop.time() + policy.outage_s
+        spent = billed if len(billed) >= policy.attempts else []
+        target = choose([one.target for one in (*failed, *excluded, *spent)])
+        if target is not None:
+            outcome: Answer | MeshError
+            try:
+                outcome = await target.answer(call)
+            except MeshError as error:
+                outcome = error
             else:
-                outage_ends = None
-                attempts += error.category is not Category.BUSY
-        else:
-            if is_auth_error(answer.status) or may_be_stored_elsewhere(call, answer):
-                excluded.append((answer, target))
+                if outcome.status < 400:
+                    return outcome, target
+            failure = _Failure(outcome, verdict_of(outcome, call), target)
+            if failure.verdict is Verdict.INVALID and not may_be_stored_elsewhere(call, outcome):
+                return failure.result()
+            if not may_retry_here(outcome, failure.verdict):
+                excluded.append(failure)
                 continue
-            if not is_retryable(answer.status) or answer.headers.get(SHOULD_RETRY) == "false":
-                return answer, target
-            outcome, outage_ends = answer, None
-            retry_after_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000 or None
-            attempts += not is_busy(answer.status)
-        failed.append(target)
-        if retry_after_s is not None:
-            wait_s = retry_after_s if wait_s is None else min(wait_s, retry_after_s)
-        if attempts >= policy.attempts or loop.time() >= deadline:
-            return _give_up(outcome, failed, loop.time() - began)
+            failed.append(failure)
+            if failure.verdict.may_be_billed:
+                billed.append(failure)
+            continue
+        waiting = [one for one in failed if not (spent and one.verdict.may_be_billed)]
+        reached = [one for one in waiting if one.verdict is not Verdict.UNREACHED]
+        if not reached and spent:
+            return spent[-1].give_up(loop.time() - began)
+        if not waiting and excluded:
+            return excluded[0].result()
+        for one in () if reached else excluded:  # an endpoint that is down would probably reject it too
+            if one.verdict is Verdict.UNSUPPORTED and not may_be_stored_elsewhere(call, one.outcome):
+                return one.result()
+        if not waiting and not absence():
+            raise Unreachable(f"no node offers the model {call.model!r} any more")
+        outage_ends = None if reached else outage_ends or loop.time() + policy.outage_s
+        wait_s = min(filter(None, (one.retry_after_s for one in waiting)), default=None)
+        pause_s = _pause_s(policy, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)
+        if loop.time() + pause_s > min(deadline, outage_ends or deadline):
+            if not waiting:
+                raise Unreachable(f"{absence()}{format_retry_time(loop.time() - began)}")
+            return (reached or waiting)[-1].give_up(loop.time() - began)
+        await pause(pause_s)
+        failed, rounds = [], rounds + 1
 
 
-def _give_up(outcome: Answer | MeshError, failed: list[A], tried_s: float) -> tuple[Answer, A]:
-    if isinstance(outcome, MeshError):
-        outcome.args = (f"{outcome}{format_retry_time(tried_s)}",)
-    answer, target = _return_or_raise(outcome, failed[-1])
-    # Stop vendor SDKs from adding their own retries to ours.
-    answer.headers = {**answer.headers, SHOULD_RETRY: "false", TRIED_S: f"{tried_s:.1f}"}
-    return answer, target
+@dataclass(frozen=True)
+class _Failure(Generic[A]):
+    """One failed attempt."""
 
+    outcome: Answer | MeshError
+    verdict: Verdict
+    target: A
 
-def _return_or_raise(outcome: Answer | MeshError, target: A) -> tuple[Answer, A]:
-    if isinstance(outcome, MeshError):
-        raise outcome
-    return outcome, target
+    @property
+    def retry_after_s(self) -> float:
+        if isinstance(self.outcome, MeshError):
+            return self.outcome.retry_after_s
+        return float(self.outcome.headers.get(RETRY_AFTER_MS, 0)) / 1000
+
+    def result(self) -> tuple[Answer, A]:
+        if isinstance(self.outcome, MeshError):
+            raise self.outcome
+        return self.outcome, self.target
+
+    def give_up(self, tried_s: float) -> tuple[Answer, A]:
+        if isinstance(self.outcome, MeshError):
+            self.outcome.args = (f"{self.outcome}{format_retry_time(tried_s)}",)
+        else:  # stop vendor SDKs from adding their own retries to ours
+            self.outcome.headers = {**self.outcome.headers, SHOULD_RETRY: "false", TRIED_S: f"{tried_s:.1f}"}
+        return self.result()
 
 
 def _pause_s(policy: ModelRetryPolicy, rounds: int) -> float:

@@ -12,7 +12,8 @@ from meshnode.errors import Overloaded
 from meshnode.models.error_messages import format_cooldown, format_retry_delay
 from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, is_busy, summarize_error
+from meshnode.models.upstream_errors import RETRY_AFTER_MS, summarize_error
+from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
 
 MAX_QUEUED = 16_384  # queue capacity; beyond it, the longest flow's newest request is rejected
 WAIT_S = 600.0  # longest time in the queue
@@ -200,6 +201,9 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
     async def request(call: Call) -> Answer:
         flow = flow_of(call)
         if not throttle.try_enter(flow):
+            if not call.may_wait:  # a group queues where the delay is shortest
+                queued = (throttle.waiting + 1) / throttle.allowed
+                raise Overloaded("this model has no free slot", retry_after_s=min(queued, MAX_COOLDOWN_S))
             await throttle.wait(flow)
         began = throttle.round
         try:
@@ -207,12 +211,11 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
         except BaseException:
             throttle.leave(flow)
             raise
-        if is_busy(answer.status):
-            if answer.headers.get(SHOULD_RETRY) != "false":
-                wait_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000
-                throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
-        elif answer.status < 400:
+        if answer.status < 400:
             throttle.record_success()
+        elif verdict_of(answer) is Verdict.BUSY and may_retry_here(answer, Verdict.BUSY):
+            wait_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000
+            throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
         answer.when_read(lambda _, __: throttle.leave(flow))
         return answer
 

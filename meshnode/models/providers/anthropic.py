@@ -16,7 +16,6 @@ from meshnode.models.translation.stream import TranslationFilter
 
 BASE = "https://api.anthropic.com/v1"
 VERSION = {"anthropic-version": "2023-06-01"}
-_API = "anthropic"
 
 
 class Anthropic:
@@ -32,12 +31,12 @@ class Anthropic:
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        answer = buffered_response(await self._post(call), _API)
+        answer = buffered_response(await self._post(call))
         return answer if call.form in ANTHROPIC_FORMS else _as_chat(answer)
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        answer = await streamed_response(await self._post(call), _API)
+        answer = await streamed_response(await self._post(call))
         if call.form == "messages":
             return answer
         if answer.body is not None:

@@ -22,7 +22,6 @@ from meshnode.models.translation.chat_to_gemini import (
 from meshnode.models.translation.stream import TranslationFilter
 
 BASE = "https://generativelanguage.googleapis.com/v1beta"
-_API = "gemini"
 
 
 class Gemini:
@@ -38,11 +37,11 @@ class Gemini:
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        return self._as_chat(call, buffered_response(await self._post(call, "generateContent"), _API))
+        return self._as_chat(call, buffered_response(await self._post(call, "generateContent")))
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        answer = await streamed_response(await self._post(call, "streamGenerateContent?alt=sse"), _API)
+        answer = await streamed_response(await self._post(call, "streamGenerateContent?alt=sse"))
         if answer.body is not None:
             return self._as_chat(call, answer)
         answer.chunks.add(
@@ -55,7 +54,7 @@ class Gemini:
         """Return embeddings for the input texts."""
         request, model = object_of(call.body), self._name(call)
         body = encode(to_embeddings(request, model))
-        answer = buffered_response(await self._server.post(f"models/{quote(model)}:batchEmbedContents", body), _API)
+        answer = buffered_response(await self._server.post(f"models/{quote(model)}:batchEmbedContents", body))
         if answer.status >= 400:
             return as_openai(answer)
         result = from_embeddings(object_of(answer.body or b""), model, request.get("encoding_format"))

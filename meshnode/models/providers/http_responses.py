@@ -18,7 +18,8 @@ from meshnode.models.response_status import StreamStatus, embedded_error
 from meshnode.models.response_stream import EventFilter, ResponseStream
 from meshnode.models.stream_timer import StreamTimer, current_timer
 from meshnode.models.token_usage import UsageCounter, usage_in
-from meshnode.models.upstream_errors import error_of, status_of_error, with_retry_headers
+from meshnode.models.upstream_errors import error_of, status_of_error
+from meshnode.models.verdicts import with_verdict
 
 #: Opening events and pings are withheld this long at most, so that the client's own timeouts do not expire.
 PREAMBLE_HOLD_S = 5.0
@@ -31,14 +32,14 @@ _PASSED = frozenset(
 _PASSED_FAMILIES = ("x-ratelimit-", "anthropic-ratelimit-", "openai-")
 
 
-def buffered_response(reply: UpstreamResponse, api: str) -> Answer:
+def buffered_response(reply: UpstreamResponse) -> Answer:
     """Convert a buffered response. Raises RemoteError if it is not JSON."""
     headers = forwarded_headers(reply.headers)
     if reply.body is None:
         raise RemoteError("the model server sent a stream in response to a non-streaming request", code="bad_answer")
     if reply.status >= 400:
         mark_reached(a_model=False)  # error responses are not billed
-        return Answer(reply.status, reply.body, headers=with_retry_headers(api, reply.status, headers, reply.body))
+        return Answer(reply.status, reply.body, headers=with_verdict(reply.status, headers, reply.body))
     try:
         usage = usage_in(reply.body)
     except UNDECODABLE:
@@ -49,19 +50,19 @@ def buffered_response(reply: UpstreamResponse, api: str) -> Answer:
             code="bad_answer",
         ) from None
     if (error := embedded_error(reply.body)) is not None:
-        return _error_response(reply, api, error, usage)
+        return _error_response(reply, error, usage)
     mark_usage(usage)
     return Answer(reply.status, reply.body, headers=headers, usage=usage)
 
 
-async def streamed_response(reply: UpstreamResponse, api: str, *, show_usage: bool = True) -> Answer:
+async def streamed_response(reply: UpstreamResponse, *, show_usage: bool = True) -> Answer:
     """Convert the response to a streaming request, after reading up to its first output, while a retry is possible.
 
     The result is buffered if the response is not a stream. An error before the first output becomes an error response
     despite its 200. Raises RemoteError if the stream ends before that. show_usage: see `UsageCounter`.
     """
     if reply.stream is None:
-        return buffered_response(reply, api)
+        return buffered_response(reply)
     stream, status = ResponseStream(reply.stream), StreamStatus()
     stream.timer = current_timer.get()
     stream.add(_StatusCheck(status, stream.timer))
@@ -70,7 +71,7 @@ async def streamed_response(reply: UpstreamResponse, api: str, *, show_usage: bo
         await _read_preamble(stream, status)
         if not status.has_output and status.error is not None:
             await stream.aclose()
-            return _error_response(reply, api, status.error, None if counter.usage.estimated else counter.usage)
+            return _error_response(reply, status.error, None if counter.usage.estimated else counter.usage)
         if not status.has_output and status.is_terminated:
             raise RemoteError("the model server sent an empty response", code="broken_off")
         if stream.error is not None and not (status.has_output and stream.buffered):
@@ -93,10 +94,10 @@ async def _read_preamble(stream: ResponseStream, status: StreamStatus) -> None:
                     await stream.fill()
 
 
-def _error_response(reply: UpstreamResponse, api: str, body: bytes, usage: Usage | None = None) -> Answer:
+def _error_response(reply: UpstreamResponse, body: bytes, usage: Usage | None = None) -> Answer:
     status = status_of_error(body)
     headers = {**forwarded_headers(reply.headers), "content-type": "application/json"}
-    return Answer(status, body, headers=with_retry_headers(api, status, headers, body), usage=usage)
+    return Answer(status, body, headers=with_verdict(status, headers, body), usage=usage)
 
 
 class _StatusCheck(EventFilter):

@@ -25,8 +25,6 @@ from meshnode.models.translation.failures import generation_failed, reading_requ
 from meshnode.models.translation.fields import CHAT_TO_LITELLM, unsupported
 from meshnode.models.translation.stream import event_of
 
-_API = "litellm"
-
 
 class LiteLLM:
     """Provider that calls the LiteLLM library, which is imported on the first request."""
@@ -50,11 +48,11 @@ class LiteLLM:
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        return buffered_response(await self._send(call), _API)
+        return buffered_response(await self._send(call))
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        return await streamed_response(await self._send(call), _API, show_usage=includes_usage(call))
+        return await streamed_response(await self._send(call), show_usage=includes_usage(call))
 
     async def embed(self, call: Call) -> Answer:
         """Return embeddings for the input texts."""

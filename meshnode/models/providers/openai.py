@@ -29,14 +29,13 @@ class OpenAI:
         headers = {}
         if key is not None:
             headers = {"api-key": key} if settings.api == "azure" else {"authorization": f"Bearer {key}"}
-        self._api = settings.api
         self._model = settings.model
         self._reports_usage = True
         self._server = HttpConnectionPool(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        return buffered_response(await self._post(call, {}), self._api)
+        return buffered_response(await self._post(call, {}))
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
@@ -66,7 +65,7 @@ class OpenAI:
         await self._server.aclose()
 
     async def _stream(self, call: Call, changes: dict[str, Any], *, show: bool) -> Answer:
-        return await streamed_response(await self._post(call, changes), self._api, show_usage=show)
+        return await streamed_response(await self._post(call, changes), show_usage=show)
 
     def _post(self, call: Call, changes: dict[str, Any]) -> Awaitable[UpstreamResponse]:
         body = encode({**call.fields, "model": self._model or call.model, **changes})

@@ -24,6 +24,7 @@ from meshnode.models.advertisements import no_such_model
 from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.response_status import reports_error
+from meshnode.models.verdicts import VERDICT, Verdict, verdict_of
 from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
@@ -39,7 +40,7 @@ _PASSED_ON = (b"anthropic-version", b"anthropic-beta", b"openai-beta")
 #: Prefixes of response headers forwarded to the client.
 _PASSED_BACK = (
     "retry-after", "x-ratelimit-", "anthropic-ratelimit-", "request-id", "x-request-id", "x-should-retry", "openai-",
-    "x-meshnode-cache", "x-meshnode-estimated", "x-meshnode-ignored-tools", "age",
+    "x-meshnode-cache", "x-meshnode-estimated", "x-meshnode-ignored-tools", VERDICT, "age",
 )  # fmt: skip
 _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
 _JSON = (b"content-type", b"application/json")
@@ -206,12 +207,14 @@ class _ResponseWriter:
         ]
         if answer.endpoint:
             headers.append(_endpoint_header(answer.endpoint))
-        if answer.status in (401, 403):
+        if answer.status >= 400 and verdict_of(answer) is Verdict.KEY_REJECTED:
             # The node's upstream key was rejected, not the client's. Hide the body, which may quote it.
-            raise RemoteError(
+            error = RemoteError(
                 f"the model server of {answer.endpoint or 'this model'} rejected the node's API key ({answer.status}); "
                 "run `meshnode doctor` for details"
             )
+            await self.fail(error, Verdict.KEY_REJECTED)
+            return
         if answer.status >= 500 and "x-should-retry" not in answer.headers:
             headers.append(_NO_RETRY)
         if answer.body is not None:
@@ -236,13 +239,15 @@ class _ResponseWriter:
         """Send a complete JSON response."""
         return self._send_body(status, body, [_JSON, *_PLAIN, *headers])
 
-    async def fail(self, error: MeshError) -> None:
+    async def fail(self, error: MeshError, verdict: Verdict | None = None) -> None:
         """Send an error response, or a final error event if streaming has started."""
         if self._has_begun:
             await self._send({"type": "http.response.body", "body": error_event(error, self.form or "chat")})
             return
         status = status_of(error)
-        headers = []
+        if verdict is None and status >= 429:  # below that, the gateway itself has rejected the request
+            verdict = verdict_of(error)
+        headers = [] if verdict is None else [(VERDICT.encode(), verdict.encode())]
         if error.retry_after_s > 0:
             headers += [(b"retry-after", b"%d" % max(1, round(error.retry_after_s)))]
         elif status in (502, 504):

@@ -166,7 +166,7 @@ def test_pings_and_thinking_extend_the_silence_limit(script: list[bytes | float]
         source = PushSource(Mock())
 
         async def backend(_: Call) -> Answer:
-            return await streamed_response(UpstreamResponse(200, {}, None, source), "openai")
+            return await streamed_response(UpstreamResponse(200, {}, None, source))
 
         async def read() -> bytes:
             limited = with_time_limits(backend, first_token_s=3, gap_s=1, total_s=100)

@@ -51,7 +51,7 @@ EVENTS = [
 async def started(producer: Mock | None = None) -> tuple[PushSource, Answer]:
     source = PushSource(producer or Mock())
     source.feed(TOKEN)
-    return source, await streamed_response(UpstreamResponse(200, {}, None, source), "openai")
+    return source, await streamed_response(UpstreamResponse(200, {}, None, source))
 
 
 async def test_tokens_are_written_in_the_callback_without_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
