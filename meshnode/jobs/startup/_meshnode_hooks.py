@@ -1,0 +1,77 @@
+"""Patches modules when they are imported, so that a job loads nothing that it does not use."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import sys
+from collections.abc import Callable
+from typing import Any
+
+
+class _Finder:
+    def __init__(self) -> None:
+        self.patches: dict[str, list[Callable[[Any], None]]] = {}
+        self._finding: set[str] = set()
+
+    def find_spec(self, name: str, *_: Any) -> Any:
+        """Return the spec that the other finders give, with a loader that applies the patches."""
+        if name not in self.patches or name in self._finding:
+            return None
+        self._finding.add(name)
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._finding.discard(name)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _Loader(spec.loader, self.patches[name])  # type: ignore[assignment] # delegates the rest
+        return spec
+
+
+class _Loader:
+    def __init__(self, loader: Any, patches: list[Callable[[Any], None]]) -> None:
+        self._loader = loader
+        self._patches = patches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        """Run the module, then patch it."""
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        for patch in self._patches:
+            patch(module)
+
+
+_finder = _Finder()
+
+
+def when_imported(name: str, patch: Callable[[Any], None]) -> None:
+    """Call `patch` with a module after its import, or now if it is imported."""
+    if name in sys.modules:
+        patch(sys.modules[name])
+        return
+    _finder.patches.setdefault(name, []).append(patch)
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+
+
+def wrap(module_name: str, path: str, wrapper: Callable[..., Any]) -> None:
+    """Make a function or method call `wrapper(original, *args, **kwargs)`. Does nothing if this version lacks it."""
+
+    def patch(owner: Any) -> None:
+        *classes, name = path.split(".")
+        for part in classes:
+            owner = getattr(owner, part, None)
+        original = getattr(owner, name, None)
+        if original is None:
+            return
+
+        @functools.wraps(original)
+        def wrapped(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        setattr(owner, name, wrapped)
+
+    when_imported(module_name, patch)

@@ -1,0 +1,82 @@
+"""Seeds `random` and NumPy from the job's seed.
+
+Every generator and child process gets a seed of its own, so they stay as independent as they are outside a job.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from _meshnode_callers import current  # type: ignore[import-not-found] # top-level in a job
+from _meshnode_hooks import when_imported, wrap  # type: ignore[import-not-found] # top-level in a job
+
+SEED = "_MESHNODE_JOB_SEED"
+PROCESS = "_MESHNODE_JOB_PROCESS"  # this process's path in the job's process tree
+_UNSEEDED = ("tempfile", "multiprocessing")  # they need names that no earlier attempt has used
+
+_counters: dict[tuple[str, str], Iterator[int]] = {}
+
+
+def _next_name(kind: str) -> str:
+    """Return a new name for a generator or child process, which is the same in every attempt."""
+    key = current().name, kind
+    return f"{os.environ.get(PROCESS, '')[-500:]}{key[0]}>{kind}{next(_counters.setdefault(key, itertools.count()))}"
+
+
+def _generator(name: str) -> random.Random:
+    return random.Random(f"{os.environ.get(SEED)} {name}")
+
+
+def _seed_process() -> None:
+    generator = _generator(os.environ.get(PROCESS, ""))
+    random.seed(generator.getrandbits(128))
+    if "numpy.random" in sys.modules:
+        _seed_numpy(sys.modules["numpy.random"])
+
+
+def _seed_numpy(module: Any) -> None:
+    module.seed(_generator(f"{os.environ.get(PROCESS, '')} numpy").getrandbits(32))
+    # The source of entropy for `default_rng()`, `RandomState()` and every other unseeded generator.
+    if hasattr(module, "bit_generator"):
+        module.bit_generator.randbits = lambda bits: _generator(_next_name("numpy")).getrandbits(bits)
+
+
+def _init_random(init: Callable[..., None], generator: random.Random, x: Any = None) -> None:
+    if x is None and type(generator) is random.Random:
+        module = sys._getframe(2).f_globals.get("__name__", "")
+        if module.partition(".")[0] not in _UNSEEDED:
+            x = _generator(_next_name(module)).getrandbits(128)
+    init(generator, x)
+
+
+def _bootstrap(bootstrap: Callable[..., Any], process: Any, *args: Any, **kwargs: Any) -> Any:
+    os.environ[PROCESS] = f"{os.environ.get(PROCESS, '')}>{process._identity}"
+    _seed_process()
+    return bootstrap(process, *args, **kwargs)
+
+
+def _popen(init: Callable[..., None], process: Any, *args: Any, **options: Any) -> None:
+    environment = os.environ if options.get("env") is None else options["env"]
+    if SEED in environment and len(args) <= 10:  # `env` is the eleventh positional parameter
+        options["env"] = {**environment, PROCESS: _next_name("process")}
+    init(process, *args, **options)
+
+
+def _after_fork() -> None:
+    os.environ[PROCESS] = _next_name("fork")
+    _seed_process()
+
+
+def install() -> None:
+    """Seed this process, and arrange for the seeds of later generators and processes."""
+    _seed_process()
+    when_imported("numpy.random", _seed_numpy)
+    wrap("random", "Random.__init__", _init_random)
+    wrap("multiprocessing.process", "BaseProcess._bootstrap", _bootstrap)
+    wrap("subprocess", "Popen.__init__", _popen)
+    os.register_at_fork(after_in_parent=lambda: _next_name("fork"), after_in_child=_after_fork)

@@ -1,0 +1,28 @@
+"""Makes a job's Python processes repeatable, then runs the `sitecustomize` that this one shadows.
+
+This folder is first on a job's PYTHONPATH. Its modules run in the job's own interpreter, which may be as old as
+Python 3.8 and lack meshnode, so they use only the standard library.
+"""
+
+from __future__ import annotations
+
+import importlib.machinery
+import importlib.util
+import os
+import sys
+
+
+def _run_shadowed() -> None:
+    here = os.path.dirname(os.path.realpath(__file__))
+    others = [folder for folder in sys.path if os.path.realpath(folder) != here]
+    spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
+    if spec is not None and spec.loader is not None:
+        module = sys.modules["sitecustomize"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    if "_MESHNODE_JOB_SEED" in os.environ:
+        for _name in ("_meshnode_callers", "_meshnode_seeds"):
+            importlib.import_module(_name).install()
+    _run_shadowed()

@@ -1,0 +1,8 @@
+"""The private gateway of a job's attempt, which records model responses and replays them after a restart.
+
+attempt_gateway   the listener, its key, and the choice between replaying and sending a request
+flights           a request in flight, which outlives the clients that read it
+failures          which failures to wait out, and which to pass on
+journal           finds, claims and appends the run's recorded responses
+rows              a request and its response as a row of the run
+"""

@@ -1,0 +1,318 @@
+"""The gateway of one attempt of a job: a loopback listener with its own key, which records and replays responses."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import structlog
+from msgspec.structs import replace
+from starlette.types import Receive, Scope, Send
+
+from meshnode.core.backoff import backoff_delay
+from meshnode.errors import Closed, MeshError, StorageError, Unreachable
+from meshnode.jobs.attempt import Attempt, AttemptGateway, ReplayReport
+from meshnode.mesh import Mesh
+from meshnode.models.gateway_address import GatewayAddress
+from meshnode.models.request_types import Answer, Call, Origin
+from meshnode.models.service import Models
+from meshnode.server.gateway.api_key import new_key
+from meshnode.server.gateway.app import PREFIX, ModelGateway, Offer
+from meshnode.server.gateway.authentication import GatewayKeys
+from meshnode.server.gateway.replay.failures import Remedy, diagnose
+from meshnode.server.gateway.replay.flights import Flight
+from meshnode.server.gateway.replay.journal import Journal
+from meshnode.server.gateway.replay.rows import RequestKey, RowCodec
+from meshnode.server.http_server import HttpServer, listen
+
+log = structlog.get_logger("meshnode.jobs")
+
+CALLER_HEADER = b"x-meshnode-caller"
+FINISH_S = 30.0  # how long requests in flight may take after the script has ended
+FIRST_PAUSE_S = 1.0
+MAX_PAUSE_S = 15.0
+CLAIM_S = 1.0  # how long a recorded response is left to its own caller
+DIVERGED_AFTER = 50  # new responses in a row while recorded ones are left
+MAX_RECENT = 4096
+MAX_BROKEN_STREAMS = 2  # restarts for one request, after which the script gets the error
+
+
+@dataclass
+class _Client:
+    """An HTTP request of the script. flight: the one that it waits for."""
+
+    caller: bytes
+    flight: Flight | None = None
+
+
+_client: ContextVar[_Client] = ContextVar("job_client")
+
+
+@asynccontextmanager
+async def open_attempt_gateway(models: Models, mesh: Mesh, attempt: Attempt) -> AsyncIterator[AttemptGateway]:
+    """Serve an attempt's model requests. Raises StorageError if the recorded responses cannot be read."""
+    journal = Journal(attempt)
+    await journal.load()
+    gateway = _AttemptGateway(models, mesh, attempt, journal)
+    try:
+        await gateway.server.start()
+        yield gateway
+    finally:
+        await gateway.aclose()
+
+
+class _AttemptGateway:
+    """Implements `AttemptGateway`. It is the ASGI app in front of the ordinary gateway, and the `Models` behind it."""
+
+    def __init__(self, models: Models, mesh: Mesh, attempt: Attempt, journal: Journal) -> None:
+        self._models = models
+        self._journal = journal
+        self._codec = RowCodec(attempt.secrets, mesh.me.name)
+        self._origin = Origin(user=attempt.user, run=attempt.run_id)
+        self._flights: dict[Flight, asyncio.Task[None]] = {}
+        self._joinable: dict[bytes, list[Flight]] = {}  # by request hash
+        self._recent: dict[bytes, int] = {}  # row indexes by digest, until the client's cache surely has them
+        self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
+        self._known_models = {offer.model for _, offer in models.offers()}
+        self._trusts_callers = True
+        self._new_in_a_row = 0
+        self._interruption: MeshError | None = None
+        self._is_stopping = asyncio.Event()
+        self._is_interrupted = asyncio.Event()
+        self.report = ReplayReport(recorded=len(journal))
+        key, listener = new_key(), listen("127.0.0.1", 0)
+        listener.listen()
+        self._app = ModelGateway(self, GatewayKeys(key))
+        self.server = HttpServer(self, listener)
+        self.environment = _environment(GatewayAddress.at(self.server.address, key))
+
+    @property
+    def waiting(self) -> str | None:
+        """Why requests are being held, if they are."""
+        for flight in self._flights:
+            if flight.failure is not None:
+                return f"waiting out an outage: {flight.failure}"
+        reasons = (reason for model in self._known_models for reason in self._models.waits(model))
+        return next((f"waiting: {reason}" for reason in reasons), None) if self._flights else None
+
+    async def interrupted(self) -> MeshError:
+        """Wait until the script must be stopped, and return why."""
+        await self._is_interrupted.wait()
+        assert self._interruption is not None
+        return self._interruption
+
+    async def aclose(self) -> None:
+        """Close the listener, and record the responses that are still on their way."""
+        self._is_stopping.set()
+        try:
+            await self.server.close()
+            if self._flights:
+                await asyncio.wait(self._flights.values(), timeout=FINISH_S)
+        finally:
+            for task in self._flights.values():
+                task.cancel()
+            await asyncio.gather(*self._flights.values(), return_exceptions=True)
+            await self._journal.aclose()
+        if self._interruption is None and self.report.requested and self.report.replayed < self.report.recorded:
+            self.report.has_diverged = True
+
+    # The script's side.
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one HTTP request."""
+        # Clients disagree on whether Anthropic's base URL includes /v1.
+        if not scope["path"].startswith(PREFIX):
+            scope["path"] = PREFIX + scope["path"].lstrip("/")
+        client = _Client(dict(scope["headers"]).get(CALLER_HEADER, b""))
+        _client.set(client)
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            if client.flight is not None:
+                client.flight.clients -= 1
+
+    def offers(self) -> Iterable[tuple[str, Offer]]:
+        """Return (node id, offer) for every endpoint."""
+        return self._models.offers()
+
+    async def ask(self, call: Call) -> Answer:
+        """Return the recorded response to a request, or else a new one."""
+        call = _with(call, origin=replace(self._origin, trace=call.origin.trace))
+        client = _client.get()
+        key = RequestKey.of(call, client.caller)
+        if (index := await self._claim(key)) is not None:
+            return await self._replay(call, index)
+        if self._is_stopping.is_set():
+            await _hold()
+        flight = client.flight = self._join(key) or self._start(call, key)
+        flight.clients += 1
+        try:
+            return await flight.response()
+        except asyncio.CancelledError:
+            if flight.failure is not None or self._models.waits(call.model):
+                # The client has timed out, so the script now has an error that a restart will undo.
+                self._interrupt(Unreachable(self.waiting or "the script timed out during an outage"))
+            raise
+
+    async def _claim(self, key: RequestKey) -> int | None:
+        """Return the index of the row that answers a request."""
+        journal = self._journal
+        if key.digest in self._recent:
+            return self._recent[key.digest]
+        index = journal.claim(key.digest)
+        if index is None and not key.is_cached and journal.has(key.request):
+            # Another caller got this response. It will claim it shortly, unless the script has been restructured.
+            if self._trusts_callers:
+                await asyncio.sleep(CLAIM_S)
+            if (index := journal.claim(key.request)) is not None:
+                self._trusts_callers = False
+        if index is not None:
+            self._remember(key, index)
+            if index < journal.first_new_index:
+                self.report.replayed += 1
+                self._new_in_a_row = 0
+        return index
+
+    async def _replay(self, call: Call, index: int) -> Answer:
+        try:
+            response = self._codec.decode(await self._journal.read(index))
+        except MeshError as error:
+            self._interrupt(StorageError(f"cannot read a recorded response: {error}"))
+            await _hold()
+        self._note_success(call)
+        return response
+
+    def _join(self, key: RequestKey) -> Flight | None:
+        """Return the flight of an equal cached request, or one that a client gave up before this retry."""
+        flights = self._joinable.get(key.request, ())
+        same = (one for one in flights if key.is_cached and one.key == key)
+        return next(same, None) or next((one for one in flights if not one.clients), None)
+
+    def _start(self, call: Call, key: RequestKey) -> Flight:
+        flight = Flight(key)
+        self._joinable.setdefault(key.request, []).append(flight)
+        self._flights[flight] = asyncio.create_task(self._fly(call, flight))
+        return flight
+
+    def _remember(self, key: RequestKey, index: int) -> None:
+        if key.is_cached:
+            self._recent[key.digest] = index
+            if len(self._recent) > MAX_RECENT:
+                del self._recent[next(iter(self._recent))]
+
+    def _note_success(self, call: Call) -> None:
+        self._known_models.add(call.model)
+        if call.form != "count_tokens":
+            self._probes[call.model] = call
+
+    def _interrupt(self, error: MeshError) -> None:
+        if self._interruption is None and not self._is_stopping.is_set():
+            self._interruption = error
+            self._is_stopping.set()
+            self._is_interrupted.set()
+
+    # The model's side.
+
+    async def _fly(self, call: Call, flight: Flight) -> None:
+        try:
+            await self._request_and_record(call, flight)
+        except Exception as error:
+            log.error("a job's model request failed", run=self._origin.run, exc_info=error)
+            flight.finish(MeshError(f"{type(error).__name__} while handling the request; see the node's log"))
+        finally:
+            del self._flights[flight]
+            self._joinable[flight.key.request].remove(flight)
+            if not self._joinable[flight.key.request]:
+                del self._joinable[flight.key.request]
+
+    async def _request_and_record(self, call: Call, flight: Flight) -> None:
+        """Finish the flight, unless the script is to be stopped without a response."""
+        key, began_s = flight.key, time.monotonic()
+        if (result := await self._send_until_final(call, flight)) is None:
+            return
+        outcome, error = result
+        response = outcome if error is None and isinstance(outcome, Answer) else None
+        try:
+            index = await self._journal.append(
+                self._codec.encode(call, key, response, error, time.monotonic() - began_s)
+            )
+        except MeshError as problem:
+            self._interrupt(StorageError(f"cannot record a response: {problem}"))
+            return
+        if error is None:
+            self._count_new_response(call)
+            if flight.clients:
+                self._remember(key, index)
+            else:
+                self._journal.release(key.digest, index)
+        elif flight.has_begun and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
+            self._interrupt(Unreachable(f"a streamed response broke off: {error}"))
+            return
+        flight.finish(outcome)
+
+    def _count_new_response(self, call: Call) -> None:
+        self._note_success(call)
+        self.report.requested += 1
+        self._new_in_a_row += 1
+        if self._new_in_a_row >= DIVERGED_AFTER and self.report.replayed < self.report.recorded:
+            self.report.has_diverged = True
+
+    async def _send_until_final(self, call: Call, flight: Flight) -> tuple[Answer | MeshError, MeshError | None] | None:
+        """Return the outcome for the script and, if it is a failure, its error. None if the attempt is stopping."""
+        pause_s, is_server_well = 0.0, False
+        while not (pause_s and self._is_stopping.is_set()) and self._interruption is None:
+            outcome = await self._send(call, flight)
+            if isinstance(outcome, Answer) and outcome.status < 400:
+                return outcome, None
+            error, remedy = diagnose(outcome, is_known_model=call.model in self._known_models, is_own_key=False)
+            if flight.has_begun or remedy is Remedy.DELIVER or (remedy is Remedy.PROBE and is_server_well):
+                return outcome, error
+            if remedy is Remedy.STOP:
+                self._interrupt(error)
+                break
+            flight.failure, pause_s = error, backoff_delay(pause_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_stopping.wait(), pause_s)
+            is_server_well = remedy is Remedy.PROBE and await self._probe(call.model, pause_s)
+        return None
+
+    async def _send(self, call: Call, flight: Flight) -> Answer | MeshError:
+        try:
+            response = await self._models.ask(call)
+            if response.status < 400:
+                flight.failure = None
+                await flight.receive(response)
+        except MeshError as error:
+            return error
+        return response
+
+    async def _probe(self, model: str, pause_s: float) -> bool:
+        """Return whether a request that succeeded before still does. Short outages end without paying for this."""
+        if pause_s <= FIRST_PAUSE_S or self._is_stopping.is_set() or (call := self._probes.get(model)) is None:
+            return False
+        outcome = await self._send(_with(call, reuse=False), Flight(RequestKey.of(call, b"")))
+        return isinstance(outcome, Answer) and outcome.status < 400
+
+
+async def _hold() -> NoReturn:
+    """Leave a request unanswered until the script is stopped."""
+    await asyncio.Event().wait()
+    raise Closed("the attempt has ended")
+
+
+def _with(call: Call, **changes: Any) -> Call:
+    changed = replace(call, **changes)
+    vars(changed).update(vars(call))  # the parsed fields
+    return changed
+
+
+def _environment(address: GatewayAddress) -> Mapping[str, str]:
+    variables = dict(address.environment)
+    for vendor, base in (("OPENAI", address.base), ("ANTHROPIC", address.base.removesuffix("/v1"))):
+        variables |= {f"{vendor}_BASE_URL": base, f"{vendor}_API_BASE": base, f"{vendor}_API_KEY": address.key}
+    return variables
