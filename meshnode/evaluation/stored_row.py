@@ -113,6 +113,12 @@ def with_scores(finished: Finished, scored: Row) -> Finished:
     return replace(finished, score=scored.score, failed=scored.error is not None, outcome=_encode(outcome))
 
 
+def with_account(finished: Finished, account: Account) -> Finished:
+    """Return a stored row with another account."""
+    outcome = _decode(finished.outcome)
+    return replace(finished, outcome=_encode(replace(outcome, details=replace(outcome.details, account=account))))
+
+
 def _with_scores(details: RowMetadata, row: Row) -> RowMetadata:
     feedback = readable(row.feedback)
     return replace(details, scores=row.scores, feedback=feedback, failed_metrics=row.failed_metrics)

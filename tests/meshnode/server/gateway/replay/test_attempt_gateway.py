@@ -10,6 +10,7 @@ import pytest
 from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, Unreachable
 from meshnode.evaluation.budget import budget_limit, spent_on
 from meshnode.evaluation.store.copies import Delta, fence_of
+from meshnode.jobs.reuse import reused_rows
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.server.gateway.replay import attempt_gateway, journal
 from tests.meshnode.models.stub import chunk, completion, events, whole
@@ -49,6 +50,16 @@ async def test_responses_are_readable_rows_and_replay_free_and_in_order(job: Job
     spent = await spent_on(job.node.mesh, RUN)
     assert spent.calls == len(job.server.asked) == 4
     assert spent.usd == sum(row.account.uses[0].money for row in rows) / 1e9 > 0
+
+
+async def test_reused_responses_replay_and_cost_nothing(job: Job) -> None:
+    async with job.attempt() as gateway:
+        first = await chat(gateway)
+    rows = reused_rows((await job.store.read(RUN, "rows")).rows)
+    await job.store.write(RUN, fence_of(1), Delta(rows=rows))
+    async with job.attempt() as gateway:
+        assert (await chat(gateway)).text == first.text
+    assert [(use.priced, use.money) for row in await job.rows() for use in row.account.uses] == [(1, 0)]
 
 
 async def test_a_key_serves_one_attempt_only(job: Job) -> None:

@@ -1,0 +1,21 @@
+"""Prepares the recorded responses of an earlier job for a job that reuses them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from meshnode.account import Account
+from meshnode.evaluation.store.runs import Finished
+from meshnode.evaluation.stored_row import account_of, with_account
+
+
+def reused_rows(rows: Iterable[Finished]) -> list[Finished]:
+    """Return the successful responses, at no cost: the earlier job has paid for them."""
+    return [_free(row) for row in rows if not row.failed]
+
+
+def _free(row: Finished) -> Finished:
+    uses = (account_of(row) or Account()).uses
+    return with_account(row, Account([replace(use, priced=use.answered, money=0) for use in uses]))
