@@ -77,7 +77,7 @@ def main(arguments: list[str]) -> NoReturn:
     if not isinstance(begin, Begin):
         _exit(4)
     register_secret(*begin.secrets)
-    sys.path[:] = begin.path
+    sys.path[:] = begin.path or sys.path
     sys.setswitchinterval(SWITCH_S)
     output = WorkerOutput()
     output.set_up()

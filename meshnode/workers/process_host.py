@@ -18,6 +18,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -40,16 +41,32 @@ _ROOT = Path(__file__).parent.parent.parent
 _STDERR = 2
 
 
+@dataclass(frozen=True)
+class Interpreter:
+    """path: its sys.path; None for that of this process, and empty for its own. inherits: this process's variables."""
+
+    python: str = sys.executable
+    path: list[str] | None = None
+    inherits: bool = True
+
+
 class ProcessHost:
     """Starts worker processes that load the app at `location`.
 
     environment: extra variables. folder: the app and working directory of new workers; defaults to this process's.
+    interpreter: how to start them; by default, like this process.
     """
 
     def __init__(
-        self, location: str, environment: Mapping[str, str] | None = None, *, folder: Path | None = None
+        self,
+        location: str,
+        environment: Mapping[str, str] | None = None,
+        *,
+        folder: Path | None = None,
+        interpreter: Interpreter | None = None,
     ) -> None:
         self.folder = folder
+        self.interpreter = interpreter or Interpreter()
         self._location = location
         self._environment = environment or {}
         self._workers: dict[str, ProcessWorker] = {}
@@ -81,7 +98,8 @@ class ProcessHost:
         """Start a process. It must be called on a thread that lives as long as the pool: workers die with it."""
         if not os.path.exists(self._endpoint.removeprefix("ipc://")):
             self._listen()
-        begin = Begin(name, self._location, _import_path(self.folder), threads, registered_secrets())
+        path = _import_path(self.folder) if self.interpreter.path is None else self.interpreter.path
+        begin = Begin(name, self._location, path, threads, registered_secrets() if self.interpreter.inherits else [])
         environment = {**self._environment, process_tree.VARIABLE: self._mark_of(name)}
         worker = self._workers[name] = ProcessWorker(self, name, begin, self._endpoint, environment, self.folder)
         self._reaper.add(worker.pid)
@@ -176,7 +194,7 @@ class ProcessWorker:
         self.begin = begin
         self.how = ""
         self._host = host
-        self._process = _start(endpoint, name, environment, folder)
+        self._process = _start(host.interpreter, endpoint, name, environment, folder)
         self.pid: int = self._process.pid
         self._loop = asyncio.get_running_loop()
         self._pidfd = _open_pidfd(self.pid)
@@ -242,11 +260,17 @@ def _import_path(folder: Path | None) -> list[str]:
     ]
 
 
-def _start(endpoint: str, name: str, more: Mapping[str, str], folder: Path | None) -> subprocess.Popen[bytes]:
+def _start(
+    interpreter: Interpreter, endpoint: str, name: str, more: Mapping[str, str], folder: Path | None
+) -> subprocess.Popen[bytes]:
     # -P: add the current directory to sys.path only after our imports, so a `types.py` there cannot shadow them.
-    command = [sys.executable, "-P", "-u", "-m", "meshnode.workers.process", endpoint, name, str(os.getpid())]
-    environment = {**os.environ, **more, FILES_VARIABLE: "" if folder is None else folder.name.rpartition("-")[2]}
-    if "site-packages" not in _ROOT.parts:
+    command = [interpreter.python, "-P", "-u", "-m", "meshnode.workers.process", endpoint, name, str(os.getpid())]
+    environment = {
+        **(os.environ if interpreter.inherits else {}),
+        **more,
+        FILES_VARIABLE: "" if folder is None else folder.name.rpartition("-")[2],
+    }
+    if interpreter.python == sys.executable and "site-packages" not in _ROOT.parts:
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(_ROOT), environment.get("PYTHONPATH"))))
     return subprocess.Popen(
         command,

@@ -2,6 +2,7 @@
 
     DIR/lock                      held by the running node
     DIR/state.json                the current and previous app; replaced atomically
+    DIR/retained.json             older apps, each with the runs that may still use it
     DIR/000007-9f2c31d0a4be/      an app's files
     DIR/000007-9f2c31d0a4be.json  its manifest, for incremental pushes
 
@@ -35,6 +36,7 @@ from meshnode.workers.deploy.bundle import File, check, digest_of
 
 STATE = "state.json"
 LOCK = "lock"
+RETAINED = "retained.json"
 _ENTRY = re.compile(r"([0-9]{6,})-([0-9a-f]{12})(\.json)?")
 
 
@@ -73,6 +75,7 @@ class AppStore:
             if self.root.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
                 raise ConfigError(f"{root}: writable by other users, who could run code as you; chmod go-w {root}")
             self.state = self._read_state()
+            self._retained = self._read_retained()
         except OSError as error:
             raise ConfigError(f"{root}: cannot store apps there: {error.strerror}") from None
 
@@ -138,24 +141,37 @@ class AppStore:
         """Compare the current app with another stored one."""
         return _changes(self._files_by_path(self.state.current), self._files_by_path(other))
 
-    def switch(self, deployment: Deployment | None) -> None:
+    def find(self, digests: Collection[str]) -> Path | None:
+        """Return the folder of a stored app with one of these digests."""
+        names = [one.folder for one in (self.state.current, self.state.previous) if one is not None]
+        return next((self.root / name for name in (*names, *self._retained) if files_of(name) in digests), None)
+
+    def switch(self, deployment: Deployment | None, unfinished: Collection[str] = ()) -> None:
         """Make an app the current one, durably. Raises MeshError on a disk error.
 
-        Pushing identical files leaves the rollback target unchanged.
+        Pushing identical files leaves the rollback target unchanged. A replaced rollback target is retained until the
+        `unfinished` runs have ended.
         """
         current = self.state.current
         is_same = current is not None and deployment is not None and current.digest == deployment.digest
         state = AppStoreState(deployment, self.state.previous if is_same else self.state.current)
+        retained = {name: left for name, runs in self._retained.items() if (left := sorted({*runs} & {*unfinished}))}
+        if unfinished and self.state.previous not in (None, state.current, state.previous):
+            assert self.state.previous is not None
+            retained[self.state.previous.folder] = sorted(unfinished)
         try:
+            if retained != self._retained:
+                write_atomic(self.root / RETAINED, msgspec.json.encode(retained))
+                self._retained = retained
             write_atomic(self.root / STATE, msgspec.json.encode(state))
         except OSError as error:
             raise MeshError(f"{self.root}: {error.strerror}") from None
         self.state = state
 
     def prune(self, in_use: Collection[Path] = ()) -> None:
-        """Remove all pushed apps except the current one, the previous one, and those in use."""
+        """Remove all pushed apps except the current one, the previous one, and those retained or in use."""
         known = {one.folder for one in (self.state.current, self.state.previous) if one is not None}
-        known |= {path.name for path in in_use}
+        known |= {path.name for path in in_use} | self._retained.keys()
         with contextlib.suppress(OSError):
             for entry in list(self.root.iterdir()):
                 name = entry.name.removesuffix(".json")
@@ -211,6 +227,13 @@ class AppStore:
     def _listing_of(self, folder: str) -> Path:
         return self.root / f"{folder}.json"
 
+    def _read_retained(self) -> dict[str, list[str]]:
+        path = self.root / RETAINED
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
+        except UNDECODABLE:
+            raise ConfigError(f"{path} can't be read; move it, or name another directory in --accept-apps") from None
+
     def _read_state(self) -> AppStoreState:
         path = self.root / STATE
         if not path.exists():
@@ -232,6 +255,11 @@ class AppStore:
     def _remove(self, folder: str) -> None:
         shutil.rmtree(self.root / folder, ignore_errors=True)
         self._listing_of(folder).unlink(missing_ok=True)
+
+
+def files_of(folder: str) -> str:
+    """Return the digest in the name of a stored app's folder."""
+    return folder.rpartition("-")[2]
 
 
 def _changes(before: dict[str, File], after: dict[str, File]) -> FileChanges:

@@ -35,6 +35,10 @@ class ProjectCache:
         self._root = root
         self._cache = DiskCache(root, max_bytes)
 
+    def temporary_folder(self) -> contextlib.AbstractAsyncContextManager[Path]:
+        """Provide an unused path, which is removed after the context, or after a crash. Raises OSError."""
+        return self._cache.hold(f"temporary-{uuid.uuid4().hex}")
+
     async def checkout(self, project: Project, chunks: Callable[[], AsyncIterator[bytes]], target: Path) -> None:
         """Write a private, writable copy of a project into `target`, which must be missing or empty.
 
@@ -87,7 +91,7 @@ class ProjectCache:
                     if needs.is_declared or needs.extra:
                         build = partial(self._install, needs, on_output)
                         base = await stack.enter_async_context(self._cache.entry(f"packages-{needs.digest}", build))
-                    private = await stack.enter_async_context(self._cache.hold(f"overlay-{uuid.uuid4().hex}"))
+                    private = await stack.enter_async_context(self.temporary_folder())
                     environment = await run_to_completion(partial(create_overlay, private, base, needs))
                 else:
                     environment = node_environment()
