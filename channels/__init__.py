@@ -50,7 +50,8 @@ unchunked body size plus 64 KiB; larger ones cut the connection. The first packe
 should be sent immediately, because it identifies the peer to the bound side.
 
 **Messages** are arrays; the first element is the kind. Fields may be appended by later versions: skip what you do not
-know, take the default for what is missing (`?`). Bodies are `bin`. A fault is `[code, message, retry_after_s?]`.
+know, take the default for what is missing (`?`). Bodies are `bin`.
+A fault is `[code, message, retry_after_s?, reason?]`.
 
      1 Request   [1, id, command, args, timestamp, deadline, stream? = false, context? = nil]
      2 Response  [2, id, success, result: bin if success, else a fault]

@@ -21,11 +21,15 @@ import msgspec
 
 
 class Fault(msgspec.Struct, array_like=True, frozen=True):
-    """A typed error on the wire. `code` is snake_case and stable; `retry_after_s` is seconds, 0 = no hint."""
+    """A typed error on the wire. `code` is snake_case and stable; `retry_after_s` is seconds, 0 = no hint.
+
+    `reason` optionally distinguishes the causes of one code.
+    """
 
     code: str
     message: str
     retry_after_s: float = 0.0
+    reason: str = ""
 
 
 class ChannelError(Exception):

@@ -35,13 +35,16 @@ if TYPE_CHECKING:
 
 
 class MeshError(Exception):
-    """The base class of meshnode's errors."""
+    """The base class of meshnode's errors. `reason` is a `meshnode.recovery.Reason`, or empty."""
 
     code = "mesh_error"
+    reason = ""
 
-    def __init__(self, message: str, *, retry_after_s: float = 0.0) -> None:
+    def __init__(self, message: str, *, retry_after_s: float = 0.0, reason: str = "") -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+        if reason:
+            self.reason = str(reason)
 
     @property
     def category(self) -> Category:
@@ -160,8 +163,10 @@ class RemoteError(MeshError):
 
     code = "remote_error"
 
-    def __init__(self, message: str, *, code: str = "remote_error", retry_after_s: float = 0.0) -> None:
-        super().__init__(message, retry_after_s=retry_after_s)
+    def __init__(
+        self, message: str, *, code: str = "remote_error", retry_after_s: float = 0.0, reason: str = ""
+    ) -> None:
+        super().__init__(message, retry_after_s=retry_after_s, reason=reason)
         self.code = code
 
 
@@ -188,15 +193,15 @@ _BY_CODE: dict[str, type[MeshError]] = {
 
 def from_fault(fault: Fault) -> MeshError:
     """Convert a wire fault to an exception. An unknown code becomes `RemoteError`."""
-    return error_of(fault.code, fault.message, fault.retry_after_s)
+    return error_of(fault.code, fault.message, fault.retry_after_s, fault.reason)
 
 
-def error_of(code: str, message: str, retry_after_s: float = 0.0) -> MeshError:
+def error_of(code: str, message: str, retry_after_s: float = 0.0, reason: str = "") -> MeshError:
     """Build the exception for an error code. An unknown code becomes `RemoteError`."""
     error = _BY_CODE.get(code)
     if error is None:
-        return RemoteError(message, code=code, retry_after_s=retry_after_s)
-    return error(message, retry_after_s=retry_after_s)
+        return RemoteError(message, code=code, retry_after_s=retry_after_s, reason=reason)
+    return error(message, retry_after_s=retry_after_s, reason=reason)
 
 
 def to_fault(error: BaseException) -> Fault:
@@ -211,5 +216,6 @@ def to_fault(error: BaseException) -> Fault:
             readable(code) if isinstance(code, str) else kind,
             message_of(error),
             float(wait_s) if isinstance(wait_s, int | float) else 0.0,
+            readable(error.reason) if isinstance(error.reason, str) else "",
         )
     return Fault(kind, message_of(error) or kind)

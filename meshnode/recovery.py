@@ -95,6 +95,19 @@ _POLICIES: Mapping[Category, tuple[RetryCondition, Severity]] = {
 }
 
 
+class Reason(enum.StrEnum):
+    """The cause of an error, where callers need more than its code. Earlier releases know only the code."""
+
+    BAD_INPUTS = "bad_inputs"  # the program was built, and its inputs are not a mapping
+    BAD_STATE = "bad_state"
+    BUILD_FAILED = "build_failed"
+    NO_LOCAL_NODE = "no_local_node"
+    NO_SUCH_MODEL = "no_such_model"
+    NOT_REPEATABLE = "not_repeatable"  # the program accepts no probes
+    READ_KEY_ACCEPTED = "read_key_accepted"  # a personal key with read access would do instead of the node token
+    TAKES_NO_STATE = "takes_no_state"
+
+
 class ErrorInfo(NamedTuple):
     """The description of one error type.
 
@@ -311,11 +324,13 @@ _THIRD_PARTY: Mapping[str, Category] = {
             "LMUnsupportedModelError LMNotConfiguredError LMConfigurationError NotFoundError "
             "ModuleNotFoundError FileNotFoundError"
         ),
-        Category.UNREACHED: "LMTransportError APIConnectionError ConnectError ConnectTimeout ConnectionRefusedError",
+        Category.UNREACHED: (
+            "LMTransportError APIConnectionError ConnectError ConnectTimeout ConnectionRefusedError no_such_model"
+        ),
         Category.BUSY: "LMRateLimitError RateLimitError OverloadedError",
         Category.FAILED: (
             "LMServerError LMTimeoutError InternalServerError ServiceUnavailableError BadGatewayError APITimeoutError "
-            "bad_answer broken_off"
+            "bad_answer broken_off model_stalled"
         ),
         Category.LOCKED: "LMLockTimeoutError",
     }.items()

@@ -25,10 +25,10 @@ from meshnode.core.text.json_text import from_json
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Unreachable
 from meshnode.evaluation import conditions, forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
+from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.metric_results import Metrics
 from meshnode.evaluation.options import NO_METRIC, RunOptions, check_metrics, check_options
-from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.rescoring import Score, rescore, score_here
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
 from meshnode.evaluation.store import default_url, open_runs

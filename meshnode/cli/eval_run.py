@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.http_client import NodeTarget, post_lines
 from meshnode.cli.output import print_status
 from meshnode.errors import MeshError
+from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -42,12 +43,12 @@ def _evaluate_on_node(
 ) -> dict[str, Any]:
     """Evaluate on a running node, streaming the examples. For a stored run, "page" is its dashboard URL."""
     from meshnode.cli.resume_hint import with_resume_hint
-    from meshnode.core.host.node_registry import NO_NODE, LocalNode, find_any
+    from meshnode.core.host.node_registry import LocalNode, find_any
 
     try:
         target = node if isinstance(node, LocalNode) else find_any(node)
     except MeshError as error:
-        if NO_NODE in str(error):
+        if error.reason == Reason.NO_LOCAL_NODE:
             raise MeshError(f"{error}, or evaluate in this process with --app MODULE:ATTR") from None
         raise
     if keep:

@@ -19,7 +19,9 @@ from urllib.parse import quote, urlsplit
 from meshnode.cli.output import print_status
 from meshnode.core.host.node_registry import LocalNode, find, find_any, running
 from meshnode.core.host.user_directories import unix_user
+from meshnode.core.legacy_errors import reason_of
 from meshnode.errors import MeshError, Unreachable, error_of
+from meshnode.recovery import Reason
 
 #: A resolved node, a `--node` value, or None for a local node.
 NodeTarget: TypeAlias = LocalNode | str | None
@@ -299,11 +301,13 @@ def _error(value: Any, status: int) -> MeshError:
     error = value.get("error") if isinstance(value, dict) else None
     if not isinstance(error, dict):
         return MeshError(f"the node returned HTTP {status}")
-    message = str(error.get("message"))
-    if error.get("code") == "unauthorized":
-        alternative = " or a valid personal key with read access" if "personal key" in message else ""
-        message = f"this node requires its token{alternative}; save it in a file and set MESHNODE_TOKEN_FILE"
-    return error_of(str(error.get("code")), message)
+    received = error_of(str(error.get("code")), str(error.get("message")), reason=str(error.get("reason", "")))
+    if received.code != "unauthorized":
+        return received
+    accepts_key = reason_of(received) == Reason.READ_KEY_ACCEPTED
+    alternative = " or a valid personal key with read access" if accepts_key else ""
+    message = f"this node requires its token{alternative}; save it in a file and set MESHNODE_TOKEN_FILE"
+    return error_of(received.code, message)
 
 
 def _reason(error: Exception) -> str:

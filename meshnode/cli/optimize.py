@@ -19,6 +19,7 @@ from meshnode.cli.options import budget_option, json_option, node_option, pairs_
 from meshnode.cli.output import reserve_stdout
 from meshnode.cli.temporary_node import temporary_node_options
 from meshnode.errors import ConfigError, MeshError
+from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -183,13 +184,12 @@ def _work(
 def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
     """Configure a temporary node: standalone with an app, or a client of the seeds' or a local node's mesh."""
     from meshnode.cli.temporary_node import temporary_node_config
-    from meshnode.core.host.node_registry import NO_NODE
 
     if not app and not seeds:
         try:
             seeds = (_gossip_of(node),)
         except MeshError as error:
-            if NO_NODE in str(error):
+            if error.reason == Reason.NO_LOCAL_NODE:
                 raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
             raise
     return temporary_node_config(app, seeds, key_file)

@@ -50,7 +50,7 @@ def describe_exception(error: BaseException) -> tuple[str, str, str]:
 def redacted_fault(error: BaseException) -> Fault:
     """Convert an exception of a handler or tool to an error response, with secrets redacted."""
     fault = to_fault(error)
-    return Fault(fault.code, redacted_message(error) or fault.message, fault.retry_after_s)
+    return Fault(fault.code, redacted_message(error) or fault.message, fault.retry_after_s, fault.reason)
 
 
 def user_traceback(error: BaseException, *, limit: int = 50) -> str:

@@ -19,8 +19,8 @@ from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
 from meshnode.detached.ownership import POLL_S, RunOwnership
 from meshnode.detached.placement import Placement
 from meshnode.detached.submission import Submitter
-from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
-from meshnode.evaluation.budget import budget_limit, used_up
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
+from meshnode.evaluation.budget import budget_limit
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
@@ -273,7 +273,7 @@ def _not_done(record: RunRecord) -> MeshError:
         return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")
     if record.status != "paused":
         return MeshError(f"{run} was {record.status}")
-    if (spent := used_up(record.reason)) is not None:
+    if record.reason:  # only a budget pauses a run with a reason
         option = " --budget-usd USD" if record.run_id in record.reason else ""
-        return type(spent)(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
+        return BudgetUsedUp(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
     return MeshError(f"{run} is paused; continue with `{resume}`")

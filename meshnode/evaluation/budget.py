@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -12,7 +11,7 @@ from contextlib import asynccontextmanager
 import structlog
 
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh, Request
 from meshnode.models.advertisements import GetOffers
@@ -25,11 +24,9 @@ from meshnode.models.retry_waiters import GetRetryWaiters
 log = structlog.get_logger("meshnode.evaluation")
 
 POLL_S = 2.0
-SERVER_FAILING = "waiting: "  # starts the wait reason while a model server returns errors
 SLOW_S = 25.0  # rows per second; faster runs report no wait reason
 SAMPLED_NODES = 16  # nodes per poll; repeated sampling soon finds a congested one
 _rng = random.Random()  # leaves the user's seeded global RNG untouched
-_USED_UP = re.compile(r"the budget of .+? is used up[^\n]*")
 
 
 def account_of_run(run_id: str) -> str:
@@ -83,12 +80,6 @@ async def spent_by_run(mesh: Mesh, only: str = "") -> dict[str, Spent]:
     }
 
 
-def used_up(message: str) -> BudgetUsedUp | None:
-    """Return the budget error contained in a row's error message, or None if it has another cause."""
-    found = _USED_UP.search(message) if "is used up" in message else None
-    return None if found is None else BudgetUsedUp(found[0])
-
-
 async def report_wait_reasons(
     mesh: Mesh, done: Callable[[], int], crowded: Callable[[], str | None], report: Callable[[str | None], None]
 ) -> None:
@@ -105,7 +96,7 @@ async def _waiting(mesh: Mesh) -> str | None:
     if limit := await _top_reason(mesh, sampled, GetQuotaWaiters()):
         return f"waiting for {limit}"
     refusal = await _top_reason(mesh, sampled, GetRetryWaiters())
-    return f"{SERVER_FAILING}{refusal}" if refusal else None
+    return f"waiting: {refusal}" if refusal else None
 
 
 async def _top_reason(mesh: Mesh, nodes: list[str], request: Request[dict[str, int]]) -> str | None:

@@ -13,7 +13,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias, Unpack
 from uuid import uuid4
@@ -22,32 +22,38 @@ import msgspec
 import structlog
 from msgspec.structs import replace as replace_in
 
+from meshnode.core.legacy_errors import reason_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
+from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
 from meshnode.evaluation.autosave import autosave_journal
-from meshnode.evaluation.budget import SERVER_FAILING, report_wait_reasons, spent_on, used_up, within_budget
+from meshnode.evaluation.budget import report_wait_reasons, spent_on, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, facts_of, measurement_warnings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
+from meshnode.evaluation.failures import budget_error_in_reply, budget_error_of
 from meshnode.evaluation.journal import Journal, RunJournal, open_journal
 from meshnode.evaluation.options import NO_METRIC, EvaluateOptions
-from meshnode.evaluation.outages import OutageRetries
+from meshnode.evaluation.outage_handler import PROBE, GoodExamples, OutageHandler, nothing_succeeded
+from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request, prepare
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import pause_s
-from meshnode.evaluation.scheduler.executor import DROP, HostFailure, PlanExecutor
+from meshnode.evaluation.scheduler.executor import HostFailure, PlanExecutor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_timeout_s
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
+from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import NAME
 from meshnode.evaluation.stored_row import RowMetadata
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskOptions
+from meshnode.programs.tasks.result import OWN_TIMEOUT
+from meshnode.recovery import Reason
 
 log = structlog.get_logger("meshnode.evaluation")
 
@@ -59,7 +65,6 @@ PROGRESS_EVERY_S = 0.1
 SPEND_EVERY_S = 3.0
 NAMED = 4  # nodes named in a progress line
 LAST_ROWS_S = 60.0  # grace period for in-flight rows once a budget is exhausted
-TRIED_ONCE = "; it is retried only with retry_timeouts"
 
 
 class Settings(EvaluationRequest, frozen=True, kw_only=True):
@@ -71,6 +76,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     seed: seeds the scheduler's random choices.
     pace: awaited before each send, retries included.
     lane: see `RunTask`.
+    good_examples: shared by the trials of an optimisation, where a trial in which nothing succeeds just scores 0.
     """
 
     pinned: Mapping[str, Any] | None = None
@@ -81,6 +87,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     seed: int = 0
     pace: Callable[[], Awaitable[None]] | None = None
     lane: int | None = None
+    good_examples: GoodExamples | None = None
 
 
 async def evaluate(
@@ -126,20 +133,10 @@ async def run_evaluation(
     return result
 
 
-@dataclass(slots=True)
-class _PendingExample:
-    """An example without a row yet."""
-
-    example: Any
-    packed: bytes
-    options: TaskOptions | None
-    reply: TaskReply | None = None
-    prediction: Any = None
-    node_errors: dict[str, str] = field(default_factory=dict)  # retryable errors, by node
-
-
 class Evaluation:
     """A single-use evaluation. `stop` ends it early, and `result` is available at any time."""
+
+    retry_hint = "; it is retried only with retry_timeouts"
 
     def __init__(
         self,
@@ -194,14 +191,25 @@ class Evaluation:
             wait_for_nodes=settings.wait_out_outages,
             needs_options=needs_options,
         )
-        self._outages = OutageRetries()
+        self._pending: dict[int, PendingExample] = {}
+        self._outages = OutageHandler(
+            self._plan,
+            self._executor.perform,
+            self._pending,
+            self._options,
+            GoodExamples() if settings.good_examples is None else settings.good_examples,
+            waits=settings.wait_out_outages,
+            gives_up=settings.good_examples is None and not settings.predictions,
+            only_scores=settings.predictions,
+        )
+        if settings.run_id:
+            self._plan.max_in_flight = first_limit(mesh.state.machine.ledger, program)
         self._rows = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
         self._total = settings.total if settings.total is not None else size_of(examples)
         if self._total is not None:
             self._total = min(self._total, settings.limit or self._total)
         self._conditions = self._rows.statistics.conditions
         self._cost_usd: float | None = None
-        self._pending: dict[int, _PendingExample] = {}
         self._task_context = TaskContext()
         self._room = asyncio.Event()
         self._warned: set[str] = set()  # nodes already reported as failing where others succeed
@@ -231,6 +239,9 @@ class Evaluation:
             await self._executor.close()
             await asyncio.gather(*helpers, return_exceptions=True)
             self._scorer.close()
+            if self._keeps_details and not self._settings.predictions:
+                for row in self._outages.provisional_rows():
+                    self._store(row, lambda *_: None)
             if self._settings.run_id:
                 self._spent = await spent_on(self._mesh, self._settings.run_id)
                 self._cost_usd = await self._rows.statistics.take_cost_usd(self._spent)
@@ -257,7 +268,7 @@ class Evaluation:
         result = self._rows.result(
             self._loop.time(),
             self._nodes.mode,
-            retries=self._plan.retries + self._outages.retries,
+            retries=self._plan.retries + self._outages.detector.retries,
             hedges=self._plan.hedges,
             complete=ended and self._done.result(),
             unable=unable,
@@ -284,19 +295,23 @@ class Evaluation:
                     self._room.clear()
                     await self._room.wait()
                 self._admitted += 1
+                pending = PendingExample(example, packed, options, self._settings.state)
                 if earlier is not None and finished is not None and finished[0].index == index:
                     if finished[1] != digest_of(packed):
                         raise InvalidInput(
                             f"example {index} differs from the one this run evaluated; resume with the same data"
                         )
                     row, finished = finished[0], await anext(earlier, None)
-                    if row.error is None or not self._settings.retry_failed:
+                    if row.error is None:
+                        self._outages.note_success(example, packed, pending.state, row.prediction)
+                    if row.error is None or not (self._settings.retry_failed or row.error.is_provisional):
                         self._rows.resumed += 1
                         self._conditions.add((UNRECORDED,) if row.facts is None else row.facts)
                         self._accept(row, digest_of(packed))
                         continue
-                self._pending[index] = _PendingExample(example, packed, options)
-                self._executor.perform(self._plan.add(index))
+                    pending.restore(row)
+                self._pending[index] = pending
+                self._outages.add(index)
         if not self._admitted:
             raise InvalidInput("the data set is empty; give at least one example")
         self._total = self._admitted
@@ -304,20 +319,32 @@ class Evaluation:
         self._maybe_done()
 
     def _has_room(self) -> bool:
+        return self._plan.waiting < max(READ_AHEAD, 2 * self._plan.slots) and not self._is_window_full()
+
+    def _is_window_full(self) -> bool:
         window = max(self._settings.window, 4 * max(self._plan.slots, self._plan.in_flight))
-        ahead = max(READ_AHEAD, 2 * self._plan.slots)
-        return self._plan.waiting < ahead and self._admitted < self._rows.next_index + window
+        return self._admitted >= self._rows.next_index + window
 
     async def _tick_loop(self) -> None:
         report_at = self._loop.time()
         while True:
             await asyncio.sleep(self._settings.limits.tick_s)
             self._executor.perform(self._plan.tick())
+            if self._ending is None:
+                self._handle_failures()
             if self._loop.time() >= report_at:
                 report_at = self._loop.time() + PROGRESS_EVERY_S
-                for index in self._outages.take_due(self._loop.time()):
-                    self._executor.perform(self._plan.add(index))
                 self._report()
+
+    def _handle_failures(self) -> None:
+        for row in self._outages.step(is_drained=self._read_all or self._is_window_full()):
+            self._store(row, self._written)
+        self._room.set()  # during an outage, queued examples leave the plan
+        if (error := self._outages.hopeless) is not None and not self._done.done():
+            if self._settings.wait_out_outages:
+                raise MeshError(nothing_succeeded(error))
+            log.warning(nothing_succeeded(error))
+            self.stop()
 
     async def _poll_spend(self) -> None:
         while self._on_progress is not None and self._settings.run_id:
@@ -327,9 +354,9 @@ class Evaluation:
     def _report(self) -> None:
         if self._on_progress is not None:
             run = None if self._journal is None else self._journal.run_id
-            retries = self._plan.retries + self._outages.retries
+            retries = self._plan.retries + self._outages.detector.retries
             progress = self._rows.progress(self._loop.time(), self._total, retries, run=run)
-            waiting = self._nodes.wait_reason or self._outages.reason or self._waiting
+            waiting = self._nodes.wait_reason or self._outages.detector.reason or self._waiting
             scored = self._settings.metric != NO_METRIC
             self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent, scored=scored))
 
@@ -352,19 +379,20 @@ class Evaluation:
 
     def task(self, send: Send) -> RunTask:
         """Build the task message for an example."""
-        settings = self._settings
+        settings, pending = self._settings, self._pending[send.index]
         self._room.set()  # the queue has shrunk
+        self._outages.detector.sent(send.index)
         return RunTask(
             program=self._program,
-            example=self._pending[send.index].packed,
-            state=settings.state,
+            example=pending.packed,
+            state=pending.state,
             metric=self._scorer.worker_metric,
             timeout_s=settings.task_timeout_s,
             attempt=send.attempt,
             run_id=settings.run_id,
             lane=settings.lane,
             accounted=self._keeps_details,
-            options=self._pending[send.index].options,
+            options=pending.task_options,
             **self._task_context.task_fields() | self._pinned,
         )
 
@@ -372,17 +400,17 @@ class Evaluation:
         """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
         pending = self._pending[send.index]
         self._nodes.wait_reason = None
-        errors = [reply.error, *(reply.scores.errors.values() if reply.scores is not None else ())]
-        if spent := next(filter(None, (used_up(error.message) for error in errors if error is not None)), None):
-            if self._ending is None:  # all later examples would fail too
-                self._plan.stop()
-                self._ending = self._loop.create_task(self._end_with(spent))
-            return DROP
+        plan = self._plan
+        plan.max_in_flight = next_limit(plan.max_in_flight, in_flight=plan.in_flight - 1, slots=plan.slots, reply=reply)
         try:
             pending.prediction = unpack(reply.prediction) if reply.prediction else None
         except MeshError as error:
             raise WorkerCrashed(f"the worker's prediction can't be read: {error}") from None
-        pending.reply = reply
+        pending.receive(reply)
+        if budget_error_in_reply(reply) is not None:
+            return None  # no other node would do better
+        if reply.has_timed_out and reply.error is not None:
+            raise MeshTimeout(reply.error.message)
         pause = pause_s(reply)
         if pause is None or reply.error is None:
             return None
@@ -409,19 +437,31 @@ class Evaluation:
 
     def fail(self, failed: Fail) -> None:
         """Record a failed row."""
-        what = str(failed.reason)
-        if isinstance(failed.reason, MeshTimeout) and not self._settings.retry_timeouts:
-            what += TRIED_ONCE
+        pending, what = self._pending[failed.index], str(failed.reason)
+        is_timeout = isinstance(failed.reason, MeshTimeout)
+        error = TaskError(type(failed.reason).__name__, what, code=OWN_TIMEOUT if is_timeout else failed.reason.code)
+        if is_timeout and pending.reply is not None and pending.reply.has_timed_out:
+            error = pending.reply.error or error
+        elif failed.reason.reason == Reason.NOT_REPEATABLE:
+            error = replace_in(error, code=failed.reason.reason)
+        if is_timeout and not self._settings.retry_timeouts and error.code == OWN_TIMEOUT:
+            what += self.retry_hint
         if failed.attempts > 1:
             what += f" (tried {failed.attempts} times)"
-        error = TaskError(type(failed.reason).__name__, what)
-        if isinstance(failed.reason, MeshTimeout) and (self._waiting or "").startswith(SERVER_FAILING):
-            error = TaskError(error.type, f"{failed.reason}; it was {self._waiting}", code=MeshTimeout.code)
-        self._finish(Row(failed.index, 0.0, None, error, self._nodes.names[failed.node]))
+        error = replace_in(error, message=what)
+        self._finish(Row(failed.index, 0.0, pending.prediction, error, self._nodes.names[failed.node]))
 
     def starve(self, starved: Starved) -> None:
         """Handle a lack of nodes: fall back to local workers, keep waiting, or abort."""
-        if (error := self._nodes.starved(starved, self._rows.done, self._loop.time())) is not None:
+        if (error := self._nodes.starved(starved, self._rows.done, self._loop.time())) is None:
+            return
+        if (
+            isinstance(error, AppError)
+            and reason_of(error) == Reason.BUILD_FAILED
+            and self._outages.hold_unbuilt(error)
+        ):
+            self._executor.unable.clear()
+        else:
             self._abort(error)
 
     def lose(self, stuck: Stuck) -> None:
@@ -450,10 +490,18 @@ class Evaluation:
     def _finish(self, row: Row) -> None:
         if self._done.done():
             return
-        if self._settings.wait_out_outages and self._outages.defer(row.index, row.error, self._loop.time()):
-            return
+        if (spent := budget_error_of(row.error)) is not None:
+            if row.index != PROBE:
+                self._pending[row.index].hold(row)
+            if self._ending is None:  # all later examples would fail too
+                self._plan.stop()
+                self._ending = self._loop.create_task(self._end_with(spent))
+        elif self._outages.is_final(row):
+            self._store(row, self._written)
+
+    def _store(self, row: Row, then: Callable[[Row, bytes, Exception | None], None]) -> None:
         pending = self._pending.pop(row.index)
-        reply, digest = pending.reply, digest_of(pending.packed)
+        reply, digest = pending.reply or pending.kept, digest_of(pending.packed)
         facts = () if reply is None else facts_of(reply, row.node)
         row = replace_in(
             row,
@@ -461,7 +509,7 @@ class Evaluation:
             truncated=reply is not None and reply.observed is not None and reply.observed.truncated,
             uses=() if reply is None or reply.account is None else reply.account.uses,
         )
-        written = partial(self._written, row, digest)
+        written = partial(then, row, digest)
         if self._journal is None:
             written(None)
         elif self._keeps_details:

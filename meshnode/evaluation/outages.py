@@ -1,100 +1,412 @@
-"""Separates infrastructure failures from program errors, and schedules their retries. No I/O and no clock."""
+"""Tells an outage from bad examples, whatever the exception, and waits it out. No I/O and no clock.
+
+A failure is held until enough examples that started after it have succeeded. If failures come in a burst instead, or
+nothing is left to run, no new example starts while a probe repeats one that succeeded before:
+
+    the probe fails alike   an outage: probe until it passes, then run all held examples again
+    the probe passes        the examples are bad, unless the outage has just ended, which running one again shows
+
+An infrastructure failure is also retried by itself, a few times. While nothing has succeeded there is nothing to
+repeat, so examples from further on in the data (scouts) run instead. If they fail too, the run is hopeless.
+"""
 
 from __future__ import annotations
 
-import re
+from collections import deque
+from collections.abc import Generator
 from dataclasses import dataclass
+from typing import Literal, TypeAlias, TypeVar
 
 from meshnode.core.backoff import backoff_delay
+from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Category, category_of_name
+from meshnode.recovery import Reason
 
 FIRST_DELAY_S = 0.5
-MAX_DELAY_S = 5.0
-MAX_ISOLATED_FAILURES = 5
-MAX_AMBIGUOUS = 3  # up to this many failing examples may be at fault themselves, rather than the server
-AMBIGUOUS_WAIT_S = 900.0
+MAX_DELAY_S = 5.0  # between probes; after ten times as long, a tenth of the outage so far
+MAX_PROBE_DELAY_S = 60.0
+BURST = 5  # held failures that trigger a probe; doubles each time the examples turn out to be bad
+MAX_BURST = 160
+CLEARED_BY = 8  # successes that show a failure to be isolated
+PROBES = 4  # different examples to repeat while some succeed: not every example needs the service that is down
+MAX_ATTEMPTS = 5  # of an example with infrastructure failures, outside an outage
+MAX_SLOW_ATTEMPTS = 2  # if it timed out or could not be built
+HOPELESS_AFTER = 32  # failures without any success before scouts run
+SCOUTS = 32
+READ_AHEAD_S = 0.2  # lets the reader fill the backlog, from which scouts are drawn
+UNCONFIRMED_WAIT_S = 900.0  # the longest wait for an outage that no probe can confirm
 
-_INFRASTRUCTURE = frozenset(
-    {Category.ACCESS, Category.UNREACHED, Category.STOPPING, Category.BUSY, Category.FAILED, Category.LOCKED}
-)
-_MODEL_ENDPOINT = re.compile(r"the model server|[^\s/:]+/\S+: ")
-_RETRY_TIMES = re.compile(r"; (?:tried for|it is asked again in) .*")
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """Run this example, for the first time or again."""
+
+    index: int
 
 
-def is_infrastructure_failure(error: TaskError | None) -> bool:
-    """Whether an error comes from a server or the network, and so says nothing about the program's quality."""
-    if error is None:
-        return False
-    if error.type == "MeshTimeout" and not error.traceback and not error.code:
-        return False  # the example's own timeout: the program may be stuck
-    if error.type == "RemoteError" and not error.code:  # earlier releases record no code
-        return _MODEL_ENDPOINT.match(error.message) is not None
-    return "no node offers a model" in error.message or category_of_name(error.code or error.type) in _INFRASTRUCTURE
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Repeat a successful example past all caches, and report it to `probed`.
+
+    number: selects the example. stage: what to repeat: the builder and all the rest, the program and the metric, or
+    only the metric.
+    """
+
+    number: int
+    stage: Stage
+
+
+@dataclass(frozen=True, slots=True)
+class Accept:
+    """Record this example's last failure as its row."""
+
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """Take back the examples that have not been sent yet, and pass them to `put_back`."""
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """End the run, because nothing succeeds."""
+
+    error: TaskError
+
+
+Stage: TypeAlias = Literal["build", "program", "metric"]
+Action: TypeAlias = Start | Probe | Accept | Pause | GiveUp
+T = TypeVar("T")
+#: Yields whenever it has to wait; `step` continues it.
+_Procedure: TypeAlias = Generator[None, None, T]
 
 
 @dataclass(slots=True)
-class _Failing:
-    since: float
-    isolated_failures: int = 0
+class _Failure:
+    """A held failure. at: the value of the event counter. successes: examples that started later and succeeded."""
+
+    error: TaskError
+    stage: Stage
+    at: int
+    attempts: int
+    retry_at: float
+    is_transient: bool
+    successes: int = 0
+
+    @property
+    def may_retry(self) -> bool:
+        is_slow = self.stage == "build" or self.error.type == "MeshTimeout"
+        return self.is_transient and self.attempts < (MAX_SLOW_ATTEMPTS if is_slow else MAX_ATTEMPTS)
 
 
-class OutageRetries:
-    """Holds examples that failed for an infrastructure reason until they should run again.
+class OutageDetector:
+    """Decides when each example runs and when its failure is final. Report events, then perform what `step` returns.
 
-    Examples start in index order. It is an outage if at least half of the failing ones started after the newest
-    success; they then take turns to probe, without limit. Otherwise the server works for others, and an example gets
-    `MAX_ISOLATED_FAILURES` attempts, so that an input which crashes the server cannot block the run.
+    waits: hold failures and probe. Otherwise every failure is final, and only a hopeless run is detected.
+    gives_up: end a hopeless run.
+
+    The owner keeps `good` up to date: the number of successful examples that a probe can repeat.
     """
 
-    def __init__(self) -> None:
-        self._failing: dict[int, _Failing] = {}  # including those being retried
-        self._retry_at: dict[int, float] = {}  # the longest waiting first
-        self._newest_success = -1
-        self._probe_at = 0.0
-        self._probe_delay_s = 0.0
-        self._has_recovered = False
-        self._cause = ""
+    def __init__(self, *, waits: bool, gives_up: bool = True) -> None:
+        self._waits = waits
+        self._gives_up = gives_up
+        self._events = 0
+        self._now = 0.0
+        self._is_drained = False
+        self._running: dict[int, int] = {}  # the event counter at each example's start
+        self._held: dict[int, _Failure] = {}  # the oldest first
+        self._attempts: dict[int, int] = {}  # failures since the last outage, of unfinished examples
+        self._backlog: deque[int] = deque()  # examples that have never started
+        self._actions: list[Action] = []
+        self._procedure: _Procedure[None] | None = None
+        self._has_probed = False
+        self._probe_error: TaskError | None = None
+        self._probe_stage: Stage = "program"  # where the last probe failed
+        self._burst = BURST
+        self._recovered_at = 0
+        self._successes = 0
+        self._failures = 0
+        self._last_error: TaskError | None = None
+        self._has_predicted = False
+        self._has_scouted = False
+        self._may_repeat = True
+        self._cause: TaskError | None = None
+        self.good = 0
         self.retries = 0
 
     @property
     def reason(self) -> str | None:
         """The wait reason for progress reports."""
-        return f"waiting out an outage: {self._cause}" if self._failing else None
+        if self._cause is not None:
+            return f"waiting out an outage: {summarize(self._cause)}"
+        if self._procedure is not None and self._held and self._last_error is not None:
+            return f"checking for an outage: {summarize(self._last_error)}"
+        return None
 
-    def defer(self, index: int, error: TaskError | None, now: float) -> bool:
-        """Record an example's outcome. Return True if it will run again, and False if the outcome is final."""
-        if error is None or not is_infrastructure_failure(error):
-            if self._failing.pop(index, None) is not None:
-                self._has_recovered, self._probe_delay_s = True, 0.0
-            if error is None:
-                self._newest_success = max(self._newest_success, index)
+    @property
+    def holds_failures(self) -> bool:
+        """Whether any failure is not final yet."""
+        return bool(self._held)
+
+    def add(self, index: int) -> bool:
+        """Admit a new example. Return True if it may start now; otherwise a later `Start` names it."""
+        if self._procedure is not None:
+            self._backlog.append(index)
             return False
-        failing = self._failing.setdefault(index, _Failing(now))
-        is_ambiguous = self._newest_success >= 0 and len(self._failing) <= MAX_AMBIGUOUS
-        if not self._is_outage() or (is_ambiguous and now - failing.since > AMBIGUOUS_WAIT_S):
-            failing.isolated_failures += 1
-        if failing.isolated_failures >= MAX_ISOLATED_FAILURES:
-            del self._failing[index]
-            return False
-        self._has_recovered = False
-        self._cause = f"{error.type}: {_RETRY_TIMES.sub('', ' '.join(error.message.split()))[:200]}"
-        self._retry_at[index] = now + backoff_delay(FIRST_DELAY_S, MAX_DELAY_S, doublings=failing.isolated_failures)
+        self._running[index] = self._events
         return True
 
-    def take_due(self, now: float) -> list[int]:
-        """Remove and return the examples to run again now."""
-        due = [index for index, at in self._retry_at.items() if at <= now]
-        if due and not self._has_recovered and self._is_outage():
-            if now < self._probe_at:
-                return []
-            self._probe_delay_s = backoff_delay(self._probe_delay_s, MAX_DELAY_S, minimum=FIRST_DELAY_S)
-            self._probe_at = now + self._probe_delay_s
-            del due[1:]
-        for index in due:
-            del self._retry_at[index]
-        self.retries += len(due)
-        return sorted(due)
+    def sent(self, index: int) -> None:
+        """Record that an example has left the queue, so that its outcome says something about the present."""
+        if index in self._running:
+            self._running[index] = self._events
 
-    def _is_outage(self) -> bool:
-        return 2 * sum(index > self._newest_success for index in self._failing) >= len(self._failing)
+    def put_back(self, indexes: list[int]) -> None:
+        """Take back examples after `Pause`."""
+        for index in reversed(indexes):
+            del self._running[index]
+            self._backlog.appendleft(index)
+
+    def succeeded(self, index: int) -> None:
+        """Record an example's success."""
+        started = self._running.pop(index)
+        self._successes += 1
+        self._attempts.pop(index, None)
+        for failure in self._held.values():
+            failure.successes += failure.at <= started
+
+    def failed(self, index: int, error: TaskError, stage: Stage, now: float) -> bool:
+        """Record an example's failure in this stage. Return True if it is held, and False if it is final."""
+        started = self._running.pop(index)
+        self._events += 1
+        self._failures += 1
+        self._last_error = error
+        self._has_predicted |= stage == "metric"
+        if not self._waits:
+            return False
+        if started < self._recovered_at:  # it began during the outage
+            self._start(index)
+            return True
+        attempts = self._attempts[index] = self._attempts.get(index, 0) + 1
+        retry_at = now + backoff_delay(FIRST_DELAY_S, MAX_DELAY_S, doublings=attempts - 1)
+        is_transient = stage == "build" or is_infrastructure_failure(error)
+        self._held[index] = _Failure(error, stage, self._events, attempts, retry_at, is_transient)
+        return True
+
+    def repeat(self, index: int) -> None:
+        """Run an example again, without counting the attempt that has ended."""
+        self._start(index)
+
+    def probed(self, error: TaskError | None, stage: Stage) -> None:
+        """Record the outcome of a `Probe`, and the stage in which it failed."""
+        self._has_probed, self._probe_error, self._probe_stage = True, error, stage
+
+    def step(self, now: float, *, is_drained: bool) -> list[Action]:
+        """Return what to do now. is_drained: no new example will come until a held one is settled."""
+        self._now, self._is_drained = now, is_drained
+        if self._procedure is None:
+            self._settle_isolated()
+            if self._needs_investigation():
+                self._procedure = self._investigate()
+                self._actions.append(Pause())
+        elif next(self._procedure, True):
+            self._procedure = None
+            while self._backlog:
+                self._start(self._backlog.popleft())
+        actions, self._actions = self._actions, []
+        return actions
+
+    # -- while examples run --
+
+    def _settle_isolated(self) -> None:
+        if self._is_burst():
+            return
+        is_last = self._is_drained and not self._running
+        for index, failure in list(self._held.items()):
+            if failure.may_retry:
+                if failure.retry_at <= self._now:
+                    self._start(index)
+            elif not failure.is_transient and failure.successes >= (1 if is_last else CLEARED_BY):
+                self._accept(index)
+
+    def _is_burst(self) -> bool:
+        """Whether there are enough held failures, and they make up a third of the outcomes since the first."""
+        count = len(self._held)
+        return count >= self._burst and 2 * count >= next(iter(self._held.values())).successes
+
+    def _needs_investigation(self) -> bool:
+        if not self._waits:
+            return self._gives_up and self._needs_scouts() and self._failures >= HOPELESS_AFTER
+        if self._is_burst() or any(one.is_transient and not one.may_retry for one in self._held.values()):
+            return True
+        is_last = self._is_drained and not self._running
+        return is_last and any(not one.may_retry for one in self._held.values())
+
+    def _needs_scouts(self) -> bool:
+        return not (self._successes or self.good or self._has_scouted)
+
+    # -- while no new example starts --
+
+    def _investigate(self) -> _Procedure[None]:
+        if self._needs_scouts():
+            yield from self._scout()
+        if not self._successes and not self.good:
+            yield from self._without_any_success()
+            return
+        suspects = list(self._held)
+        if not suspects:
+            return
+        stages = {failure.stage for failure in self._held.values()}
+        stage: Stage = "build" if "build" in stages else "program" if "program" in stages else "metric"
+        is_partial = any(failure.successes for failure in self._held.values()) and len(suspects) >= BURST
+        for number in range(min(self.good, PROBES if is_partial else 1)):
+            error = yield from self._probe(Probe(number, stage))
+            if error is not None and self._is_like_held(error):
+                yield from self._wait_out(error, Probe(number, self._probe_stage))
+                return
+        if self.good and (self._may_repeat or stage == "metric"):
+            yield from self._settle_probed(suspects)
+        else:
+            yield from self._settle_unprobed(suspects)
+
+    def _scout(self) -> _Procedure[None]:
+        """Run examples spread over the backlog, until one succeeds or all have ended."""
+        self._has_scouted = True
+        yield from self._sleep(READ_AHEAD_S)
+        count = max(SCOUTS, HOPELESS_AFTER + SCOUTS - self._failures) if not self._has_transient() else SCOUTS
+        scouts = {self._backlog[at * len(self._backlog) // count] for at in range(count) if self._backlog}
+        self._backlog = deque(index for index in self._backlog if index not in scouts)
+        for index in sorted(scouts, reverse=True):
+            self._start(index)
+        while self._running and not self._successes:
+            yield
+
+    def _without_any_success(self) -> _Procedure[None]:
+        if transient := [one for one in self._held.values() if one.is_transient]:
+            # If only the judge is missing, the paid predictions are worth any wait.
+            limit_s = None if self._has_predicted else UNCONFIRMED_WAIT_S
+            if (yield from self._wait_out(transient[-1].error, None, limit_s)):
+                return
+        assert self._last_error is not None
+        if self._gives_up and (self._waits or self._backlog or not self._is_drained):
+            self._actions.append(GiveUp(self._last_error))
+            while True:
+                yield
+        for index in list(self._held):
+            self._accept(index)
+
+    def _probe(self, probe: Probe) -> _Procedure[TaskError | None]:
+        if not self._may_repeat and probe.stage != "metric":
+            return None
+        self._actions.append(probe)
+        self._has_probed = False
+        while not self._has_probed:
+            yield
+        error = self._probe_error
+        if error is not None and error.code == Reason.NOT_REPEATABLE:
+            self._may_repeat = False
+            return None
+        return error
+
+    def _is_like_held(self, error: TaskError) -> bool:
+        """Whether a probe failed as the held examples did. It may also fail merely because it is a repetition."""
+        if any(failure.error.type == error.type for failure in self._held.values()):
+            return True
+        return is_infrastructure_failure(error) and self._has_transient()
+
+    def _has_transient(self) -> bool:
+        return any(failure.is_transient for failure in self._held.values())
+
+    def _wait_out(self, cause: TaskError, probe: Probe | None, limit_s: float | None = None) -> _Procedure[bool]:
+        """Wait until the probe or a held example succeeds, then run all held examples. Return False at the limit."""
+        began, delay_s, turn = self._now, 0.0, 0
+        self._cause = cause
+        while limit_s is None or self._now - began < limit_s:
+            longest_s = min(MAX_PROBE_DELAY_S, max(MAX_DELAY_S, (self._now - began) / 10))
+            delay_s, turn = backoff_delay(delay_s, longest_s, minimum=FIRST_DELAY_S), turn + 1
+            yield from self._sleep(delay_s)
+            if probe is not None and (turn % 4 or not self._held):
+                outcome = yield from self._probe(probe)
+            elif probe is None and turn % 4 == 0 and self._backlog:  # the held examples may all be bad
+                outcome = yield from self._run_again(self._backlog.pop())
+            else:  # they take turns, also with a probe, whose example may have gone bad
+                outcome = yield from self._run_again(next(iter(self._held)))
+            if outcome is None:
+                self._recover()
+                return True
+            self._cause = outcome
+        self._cause = None
+        return False
+
+    def _recover(self) -> None:
+        self._events += 1
+        self._recovered_at, self._cause, self._burst = self._events, None, BURST
+        self._attempts.clear()
+        for index in sorted(self._held):
+            self._start(index)
+
+    def _settle_probed(self, suspects: list[int]) -> _Procedure[None]:
+        """Settle the failures that preceded a passed probe."""
+        untried = [index for index in suspects if not (one := self._held[index]).is_transient and one.attempts == 1]
+        if len(untried) >= BURST:
+            sample = untried.pop(len(untried) // 2)
+            before = self._held[sample].error
+            after = yield from self._run_again(sample)
+            if after is None:
+                for index in untried:
+                    self._start(index)
+            elif after.type != before.type:
+                return  # something has changed since the probe, so look again
+        self._settle([index for index in suspects if index in self._held])
+
+    def _settle_unprobed(self, suspects: list[int]) -> _Procedure[None]:
+        """Settle failures without a probe. It is an outage if infrastructure failures have no later success."""
+        transient = [one for index in suspects if (one := self._held[index]).is_transient]
+        if transient and not any(one.successes for one in transient):
+            for index in suspects:
+                if not self._held[index].is_transient:
+                    self._accept(index)
+            is_last = self._is_drained and not self._backlog
+            if not (yield from self._wait_out(transient[-1].error, None, UNCONFIRMED_WAIT_S if is_last else None)):
+                for index in list(self._held):
+                    self._accept(index)
+            return
+        self._settle([index for index in suspects if index in self._held])
+
+    def _settle(self, indexes: list[int]) -> None:
+        if len(indexes) >= self._burst:
+            self._burst = min(MAX_BURST, 2 * self._burst)
+        for index in indexes:
+            if self._held[index].may_retry:
+                self._start(index)
+            else:
+                self._accept(index)
+
+    def _run_again(self, index: int) -> _Procedure[TaskError | None]:
+        self._start(index)
+        while index in self._running:
+            yield
+        return self._held[index].error if index in self._held else None
+
+    def _sleep(self, seconds: float) -> _Procedure[None]:
+        until = self._now + seconds
+        while self._now < until:
+            yield
+
+    def _start(self, index: int) -> None:
+        self.retries += self._held.pop(index, None) is not None
+        self._running[index] = self._events
+        self._actions.append(Start(index))
+
+    def _accept(self, index: int) -> None:
+        del self._held[index]
+        self._attempts.pop(index, None)
+        self._actions.append(Accept(index))
+
+
+def summarize(error: TaskError) -> str:
+    """Return an error in one short line, without the details that change from one attempt to the next."""
+    message = " ".join(error.message.split()).partition("; tried for ")[0].partition("; it is asked again in ")[0]
+    return f"{error.type}: {message[:200]}"

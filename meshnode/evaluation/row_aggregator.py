@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
-from meshnode.evaluation.outages import is_infrastructure_failure
+from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, percent
 from meshnode.evaluation.row_statistics import RowStatistics
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from meshnode.evaluation.failures import budget_error_of, is_infrastructure_failure
 from meshnode.evaluation.metric_results import Metrics, as_list, measure, resolve
 from meshnode.evaluation.options import NO_METRIC
-from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
 from meshnode.programs.tasks.result import Scores
@@ -40,7 +40,7 @@ class Scorer:
         """Score a reply whose prediction is already unpacked."""
         error = reply.error
         if error is None and self.worker_metric is not None and reply.score is None:
-            error = TaskError("LookupError", "the worker returned no score")
+            error = TaskError("LookupError", "the worker returned no score", code="LookupError")
         row = Row(index, 0.0, prediction, error, node, reply.seconds)
         if error is not None or self._threads is None:
             self._finished(row if error is not None else _scored(row, reply.score or 0.0, reply.scores))
@@ -81,6 +81,6 @@ def _forget(_: Row) -> None:
 def _scored(row: Row, score: float, details: Scores | None) -> Row:
     """Return a row with its scores. An outage of any metric's model fails the row, so that it can run again."""
     for error in details.errors.values() if details is not None else ():
-        if is_infrastructure_failure(error):
+        if is_infrastructure_failure(error) or budget_error_of(error):
             return replace(row, error=error)
     return replace(row, score=score).with_details(details)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from meshnode.errors import InvalidInput, MeshError, RemoteError
-from meshnode.evaluation.coordinator import TRIED_ONCE, Evaluation, Settings
+from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import fields_of
 from meshnode.evaluation.options import SECONDS, RunOptions, check_option, check_options, check_program_and_metric
 from meshnode.evaluation.promoted_state import current_promotion
@@ -41,6 +41,7 @@ class ProgramResponse(NamedTuple):
 class _SingleCall(Evaluation):
     """An evaluation of one example that keeps the reply's app version and the error that prevented a reply."""
 
+    retry_hint = ""  # a single call has no such option
     user = ""
     app = ""
     failure: MeshError | None = None
@@ -95,7 +96,7 @@ async def call_program(
     call.user = user
     [row] = (await call.run()).results
     if row.error is not None:
-        raise RemoteError(row.error.message.removesuffix(TRIED_ONCE), code=row.error.type) from call.failure
+        raise RemoteError(row.error.message, code=row.error.type) from call.failure
     return ProgramResponse(row.prediction, version, digest, call.app, row.node)
 
 

@@ -18,6 +18,7 @@ from channels.transport import ChannelName
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import UnknownMethod
 from meshnode.mesh import Request
+from meshnode.recovery import Reason
 
 EVENT = "mesh.models"
 EVENT_BYTES = 512
@@ -90,7 +91,10 @@ def no_such_model(model: str, offered: Iterable[str]) -> UnknownMethod:
     """Build the error for an unknown model, with the closest match and the available models."""
     names = sorted(offered)
     if not names:
-        return UnknownMethod(f"no node offers a model {model!r}, nor any other; start one with --model NAME=URL")
+        return UnknownMethod(
+            f"no node offers a model {model!r}, nor any other; start one with --model NAME=URL",
+            reason=Reason.NO_SUCH_MODEL,
+        )
 
     hint = did_you_mean(model, names, end=" ")
     more = (
@@ -99,7 +103,8 @@ def no_such_model(model: str, offered: Iterable[str]) -> UnknownMethod:
         else ""
     )
     return UnknownMethod(
-        f"no node offers a model {model!r}; {hint}available: {', '.join(names[:MAX_MODELS_LISTED])}{more}"
+        f"no node offers a model {model!r}; {hint}available: {', '.join(names[:MAX_MODELS_LISTED])}{more}",
+        reason=Reason.NO_SUCH_MODEL,
     )
 
 

@@ -52,6 +52,7 @@ from meshnode.models.request_types import Answer, BackendMiddleware, Call, Origi
 from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.models.server_pool import ServerPool
 from meshnode.models.stored_responses import HoldsResponse
+from meshnode.models.task_tracking import WaitReporter, tracked
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import MESH_MODEL_PREFIX, task_costs
 from meshnode.programs.tasks.observation import uncached_runs
@@ -110,6 +111,7 @@ class Models:
         self._changed = asyncio.Event()
         self._offers_fetched = asyncio.Event()  # set after the initial fetch of peers' offers
         self._peer_requests: Counter[str] = Counter()  # in-flight requests by calling node id
+        self._wait_reporter = WaitReporter(mesh)
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
@@ -136,7 +138,7 @@ class Models:
         """
         self.in_flight += 1
         try:
-            answer = await self._ask(call)
+            answer = await (tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
         except BaseException:
             self._finished()
             raise
@@ -339,6 +341,7 @@ class Models:
         await asyncio.gather(*retiring, self.limits.abandoned.abort(), return_exceptions=True)
         for endpoint in self._endpoints.values():
             await endpoint.aclose()
+        await self._wait_reporter.aclose()
         await self.limits.aclose()
         self.spending.close()
 
@@ -473,13 +476,13 @@ class Models:
         return answer(endpoint, message.call, caller.peer)
 
     async def _whole(self, endpoint: LocalEndpoint, call: Call, peer: str) -> ResponsePart:
-        with self._track_request(peer):
+        with self._track_request(peer), self._wait_reporter.serving(call, peer):
             answer = await endpoint.answer(call)
             body = await answer.read()
             return ResponsePart(body, answer.status, answer.headers, answer.usage, True, endpoint.statistics.in_flight)
 
     async def _streamed(self, endpoint: LocalEndpoint, call: Call, peer: str) -> AsyncIterator[ResponsePart]:
-        with self._track_request(peer):
+        with self._track_request(peer), self._wait_reporter.serving(call, peer):
             parts = response_parts(await endpoint.answer(call), lambda: endpoint.statistics.in_flight)
             try:
                 async for part in parts:

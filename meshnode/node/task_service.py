@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,10 +17,11 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
-from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.lanes import lane_suffix
+from meshnode.programs.tasks.model_requests import task_requests
 from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
@@ -73,6 +75,7 @@ class TaskService:
         self._own: asyncio.Task[WorkerPool] | None = None  # fallback thread pool
         self._pushing_beside: VariablePusher | None = None
         mesh.serve(Reload, self.reload)
+        mesh.serve(HasDelayedTasks, self._has_delayed_tasks)
         self._offers = config.role == "node" and app is not None and config.workers > 0
         self.workers = config.workers  # the target count
 
@@ -274,6 +277,10 @@ class TaskService:
         if result.account is not None:
             self._price(result.account.uses)
         return replace(result, version=pool.version_of(result.worker))
+
+    def _has_delayed_tasks(self, message: HasDelayedTasks, _: Caller) -> bool:
+        has_queue = self._pool is not None and self._pool.busy > self._pool.slots
+        return has_queue or time.monotonic() - task_requests.last_wait_at < message.within_s
 
     def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
         if self._app is None and self._config.role == "client":

@@ -15,13 +15,16 @@ from uuid import uuid4
 
 import msgspec
 
+from meshnode.core.legacy_errors import reason_of
+from meshnode.core.serialization import pack
 from meshnode.core.task_context import scored_run
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
-from meshnode.evaluation.budget import account_of_run, used_up, within_budget
+from meshnode.evaluation.budget import account_of_run, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.outage_handler import GoodExample, GoodExamples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
@@ -37,8 +40,7 @@ from meshnode.optimisation.request import OptimisationRequest, optimisation_requ
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.optimisation.search_space import Candidate, Space, Trial, best_of, digest
 from meshnode.optimisation.strategies import Strategy
-from meshnode.programs.state_validation import TAKES_NONE
-from meshnode.recovery import Severity, category_of_name
+from meshnode.recovery import Reason, Severity, category_of_name
 
 
 async def optimize(
@@ -67,6 +69,9 @@ async def run_optimisation(
         return await optimizer.run(search.strategy)
 
 
+HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
+
+
 class Optimizer:
     """A single-use optimisation. `done` holds the finished trials in completion order."""
 
@@ -92,6 +97,7 @@ class Optimizer:
         self._on_progress = plan.on_progress
         self._pace = RunRateLimiter(plan.rate) if plan.rate is not None else None
         self._scores: dict[str, Trial] = {}  # by the state's digest
+        self._good_examples = GoodExamples()
         self._evaluated = 0
         self._run_id = uuid4().hex if history is None else history.run_id  # one account for all trials
         self._spent: Spent | None = None
@@ -128,6 +134,8 @@ class Optimizer:
                 return
             strategy.learn(trials)
             candidates = list(strategy.propose())[: self._plan.max_trials - len(self.done)]
+        if self._plan.wait_out_outages:  # otherwise the caller sees the failed trials in the result
+            self._require_success()
 
     def result(self) -> OptimisationResult:
         """Return the result so far. Requires the base trial to have finished."""
@@ -177,6 +185,9 @@ class Optimizer:
         if trial is not None and self._history is not None:
             for row in await self._history.rows_with_conditions(number):
                 self._note(row, candidate)
+                if row.error is None and not self._good_examples:
+                    example = self._examples_of(candidate)[row.index]
+                    self._good_examples.append(GoodExample(example, pack(dict(example)), _state_of(candidate), None))
         if trial is None:
             async with lanes.take(key) as lane:
                 same = None if candidate.collect else self._scores.get(key)
@@ -191,6 +202,8 @@ class Optimizer:
         if self._history is not None:
             await self._history.add(trial, self.done)
         self._report()
+        if len(self.done) == HOPELESS_TRIALS and not self._space.variables:  # a variable may select a model that works
+            self._require_success()
         return trial
 
     def _known(self, number: int, key: str) -> Trial | None:
@@ -205,11 +218,11 @@ class Optimizer:
         if self._budget_error is not None:
             return None
         plan = self._plan
-        over = [self._space.demos[index] for index in candidate.collect] if candidate.collect else self._examples
+        over = self._examples_of(candidate)
         settings = Settings(
             metric=plan.metric,
             distributed=plan.distributed,
-            state=to_json(candidate.state) if candidate.state else None,
+            state=_state_of(candidate),
             pinned=self._pinned,
             tags=plan.tags,
             task_timeout_s=plan.task_timeout_s,
@@ -223,6 +236,7 @@ class Optimizer:
             seed=plan.seed + number,  # with one seed, concurrent candidates would all pick the same nodes
             pace=self._pace,
             lane=lane,
+            good_examples=self._good_examples,
         )
         journal = None if self._history is None else self._history.journal(number)
         failures: list[Row] = []
@@ -230,12 +244,8 @@ class Optimizer:
 
         def on_row(row: Row) -> None:
             self._note(row, candidate)
-            if row.error is None:
-                return
-            if not failures:
+            if row.error is not None and not failures:
                 failures.append(row)
-            if (error := used_up(row.error.message)) is not None:
-                raise error  # a judge in this process was refused, so the trial's score would be too low
 
         evaluation = Evaluation(self._mesh, self._program, over, settings, on_row=on_row, run=journal)
         try:
@@ -246,7 +256,7 @@ class Optimizer:
         except AppError as error:
             if number == 0:
                 raise
-            if TAKES_NONE in str(error) and not self._space.variables:  # no candidate will do better
+            if reason_of(error) == Reason.TAKES_NO_STATE and not self._space.variables:  # no candidate will do better
                 raise InvalidInput(
                     f"program {self._program!r} takes no state, so there is nowhere to put demos or instructions: give "
                     "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
@@ -273,6 +283,17 @@ class Optimizer:
             demos=self._solved(over, result) if candidate.collect else [],
             error=description,
         )
+
+    def _examples_of(self, candidate: Candidate) -> Sequence[Mapping[str, Any]]:
+        return [self._space.demos[index] for index in candidate.collect] if candidate.collect else self._examples
+
+    def _require_success(self) -> None:
+        """Raise MeshError if every example of every trial so far has failed."""
+        if all(trial.failed == trial.examples for trial in self.done):
+            why = next((trial.error for trial in self.done if trial.error), "")
+            raise MeshError(
+                f"no example succeeded with any of {len(self.done)} candidates: {why}; fix it and start again"
+            )
 
     def _is_setup_error(self, error: str) -> bool:
         """Return whether the error concerns a key, model or file, and no variable could select another."""
@@ -304,6 +325,10 @@ class Optimizer:
                     spent=so_far.spent,
                 )
             )
+
+
+def _state_of(candidate: Candidate) -> bytes | None:
+    return to_json(candidate.state) if candidate.state else None
 
 
 def _repeat(number: int, candidate: Candidate, same: Trial) -> Trial:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from meshnode.core.legacy_errors import reason_of
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput, MeshError, Overloaded, UnknownMethod
@@ -20,12 +21,10 @@ from meshnode.evaluation.scheduler.eligible_nodes import still_offers
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Member, Mesh
-from meshnode.programs.state_validation import TAKES_NONE
+from meshnode.recovery import Reason
 
 BUILD_S = 300.0
 NO_INPUTS = pack(None)
-#: The error text, in every release, with which a built program rejects `NO_INPUTS`.
-_WAS_BUILT = "inputs must be a mapping"
 
 
 class BuildOnly(Evaluation):
@@ -38,7 +37,7 @@ class BuildOnly(Evaluation):
 
 def was_built(error: MeshError) -> bool:
     """Whether the error from a task with `NO_INPUTS` shows that the program was built successfully."""
-    return _WAS_BUILT in str(error)
+    return reason_of(error) == Reason.BAD_INPUTS
 
 
 async def takes_state(
@@ -54,7 +53,7 @@ async def takes_state(
     try:
         await BuildOnly(mesh, program, [{}], settings).run()
     except (AppError, UnknownMethod) as error:
-        return TAKES_NONE not in str(error)
+        return reason_of(error) != Reason.TAKES_NO_STATE
     return True
 
 

@@ -77,6 +77,7 @@ class App:
     def __init__(self) -> None:
         self._programs: dict[str, Callable[[], Any]] = {}
         self._time_limits: dict[str, ProgramTimeouts] = {}
+        self._repeatable: dict[str, bool] = {}
         self._keeps: dict[str, Keeps] = {}
         self._handlers: dict[str, Callable[[Any, Any], Any]] = {}
         self._event_listeners: dict[str, Callable[[Any, Any], Any]] = {}
@@ -97,6 +98,7 @@ class App:
         timeout_s: float | None = None,
         build_timeout_s: float | None = None,
         keeps: Keeps = "nothing",
+        repeatable: bool = True,
     ) -> Callable[[F], F]:
         """Declare a program by its builder: a function without arguments that each worker calls once.
 
@@ -110,6 +112,9 @@ class App:
         keeps: where a run's changes to the program persist. "nothing": each call gets a fresh copy. "caller": across
         that caller's calls (`dspy.Module` only). "worker": across all calls in a worker, for counters, caches and data
         too large to copy.
+
+        repeatable: False for a program with side effects. A run then never repeats a finished example to detect an
+        outage.
         """
         if keeps not in KEEPS:
             raise AppError(f"program {name!r}: keeps={keeps!r}; expected one of {', '.join(map(repr, KEEPS))}")
@@ -118,6 +123,7 @@ class App:
         declare = self._declare("program", name, self._programs, arguments=0)
         self._time_limits[name] = declared
         self._keeps[name] = keeps
+        self._repeatable[name] = repeatable
         return declare
 
     def handler(self, name: str) -> Callable[[F], F]:
@@ -225,6 +231,10 @@ class App:
     def keeps(self) -> Mapping[str, Keeps]:
         """The `keeps` setting by program name."""
         return MappingProxyType(self._keeps)
+
+    def is_repeatable(self, program: str) -> bool:
+        """Return whether a run may repeat a finished example of this program."""
+        return self._repeatable.get(program, True)
 
     @property
     def handlers(self) -> Mapping[str, Callable[[Any, Any], Any]]:

@@ -14,7 +14,7 @@ from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import AppError, InvalidInput
 from meshnode.state.variable_declarations import Variable, declared_as
 
-#: The error text, in every release, for a program that accepts no state.
+#: Coordinators of earlier releases recognize a program that accepts no state by this text.
 TAKES_NONE = "it was sent a state but takes none"
 _RESERVED_KEYS = ("variables", "instructions", "demos")
 

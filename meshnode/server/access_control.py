@@ -26,6 +26,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from consensus.machines.api_keys import ApiKey
 from meshnode.core.audit import acting_as
 from meshnode.errors import MeshError
+from meshnode.recovery import Reason
 from meshnode.server.access_rules import SAFE_METHODS, Access, required_access
 from meshnode.server.credentials import Credentials, Principal
 from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential
@@ -105,6 +106,8 @@ class AccessControl:
         try:
             principal = scope["user"] = self._authorize(scope, headers)
         except MeshError as error:
+            if error.code == "unauthorized" and required_access(self._routes, scope) not in _OTHER_CREDENTIALS:
+                error.reason = Reason.READ_KEY_ACCEPTED
             await self._reject(scope, headers, send, error)
             return
 
@@ -154,7 +157,7 @@ class AccessControl:
             error = Refused("unknown_command", f"the model API is under /v1: {base}")
         elif isinstance(error, CredentialError):
             self._credentials.keys.audit_rejection(scope, error)
-        await _refuse(send, status_of(error), error.code, str(error))
+        await _refuse(send, status_of(error), error.code, str(error), error.reason)
 
     async def _serve_until_revoked(self, key: ApiKey, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request, but end its stream once the key is revoked or expires. Streams like /tap never end."""
@@ -244,9 +247,12 @@ class AccessControl:
         return name in self._hosts or name.endswith(".localhost") or _is_ip(name)
 
 
+#: What is accepted besides the node token, where a key with read access is not.
+_OTHER_CREDENTIALS = {"admin": "", "program": " or an API key that may use all models"}
+
+
 def _requirement(access: Access) -> str:
-    alternatives = {"admin": "", "program": " or an API key that may use all models"}
-    alternative = alternatives.get(access, " or a personal key with read access")
+    alternative = _OTHER_CREDENTIALS.get(access, " or a personal key with read access")
     return f"this request needs `Authorization: Bearer TOKEN` with the node token{alternative}"
 
 
@@ -284,8 +290,8 @@ def _is_ip(name: str) -> bool:
     return True
 
 
-async def _refuse(send: Send, status: int, code: str, message: str) -> None:
-    body = msgspec.json.encode({"error": {"code": code, "message": message}})
+async def _refuse(send: Send, status: int, code: str, message: str, reason: str) -> None:
+    body = msgspec.json.encode({"error": {"code": code, "message": message} | ({"reason": reason} if reason else {})})
     headers: list[Any] = [(name.encode(), value.encode()) for name, value in HEADERS.items()]
     headers += [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
     # Close the connection, because the unread body would be mistaken for the next request.

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from meshnode.errors import MeshError, WorkerCrashed
-from meshnode.programs.tasks.result import TaskReply
+from meshnode.errors import MeshError, MeshTimeout, WorkerCrashed
+from meshnode.programs.tasks.model_requests import TaskRequests, caused_by
+from meshnode.programs.tasks.result import OWN_TIMEOUT, TaskError, TaskReply
 from meshnode.workers.protocol import Run, RunTool, Task
 
 
@@ -39,7 +40,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 class Job:
     """A task or a tool call. Tool calls bypass assignment and have `worker` set.
 
-    sent_at: the approximate start time on the loop's clock, or 0 while queued.
+    sent_at: the approximate start time on the loop's clock, or 0 while queued. It moves on while its clock is stopped.
+    requests: a task's model requests.
     """
 
     number: int
@@ -48,6 +50,7 @@ class Job:
     timeout_s: float
     sent_at: float = 0.0
     worker: str = ""
+    requests: TaskRequests | None = None
 
     @property
     def mark(self) -> str:
@@ -67,8 +70,20 @@ class Job:
         if isinstance(outcome, MeshError):
             self.future.set_exception(outcome)
         else:
-            self.future.set_result(outcome)
+            self.future.set_result(outcome if self.requests is None else self.requests.annotate(outcome))
         return True
+
+    def time_out(self, late: MeshError, prediction: bytes, worker: str) -> bool:
+        """Like `end`, for a timeout. An evaluation gets a reply if there is a prediction or a server to blame."""
+        is_evaluated = isinstance(self.message, Run) and self.message.task.options is not None
+        if not is_evaluated or self.requests is None or not isinstance(late, MeshTimeout):
+            return self.end(late)
+        error = TaskError(type(late).__name__, str(late), code=OWN_TIMEOUT)
+        if (cause := self.requests.timeout_cause(self.timeout_s)) is not None:
+            error = caused_by(TaskError(error.type, f"{late}; {cause.message}"), cause)
+        elif not prediction:
+            return self.end(late)
+        return self.end(TaskReply(prediction, None, error, self.timeout_s, worker, has_timed_out=True))
 
 
 def may_queue(task: Task, jobs: Iterable[Job], queued: int, limit: int) -> bool:

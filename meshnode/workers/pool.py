@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from channels.errors import Fault
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import next_tool_depth
-from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloaded, WorkerCrashed, error_of, from_fault
+from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloaded, WorkerCrashed, from_fault
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.abandoned import abandoned_runs
@@ -209,9 +209,10 @@ class WorkerPool:
         job = Job(self._numbers, Run(self._numbers, task), self._loop.create_future(), timeout_s)
         self._jobs[job.number] = job
         self._assignment.add(job.number)
-        self._assign()
-        in_line = 0 if self._assignment.runs(job.number) else self._assignment.queued
-        reply = await self._outcome(job)
+        with self._overdue.tracking(job):
+            self._assign()
+            in_line = 0 if self._assignment.runs(job.number) else self._assignment.queued
+            reply = await self._outcome(job)
         task_costs.settle(task.mark, reply.account)
         return reply if in_line == reply.in_line else replace(reply, in_line=in_line)
 
@@ -303,16 +304,7 @@ class WorkerPool:
 
     def _describe(self, member: SupervisedWorker) -> dict[str, Any]:
         seat = self._assignment.workers.get(member.name)
-        stats = member.worker.read_stats()
-        return {
-            "name": member.name,
-            "pid": member.worker.pid,
-            "state": "retiring" if member.retiring else "ready" if seat is not None else "starting",
-            "busy": len(seat.held) if seat is not None else 0,
-            "rss_bytes": stats.rss_bytes if stats is not None else None,
-            "age_s": round(self._loop.time() - member.started_at, 3),
-            "silent_s": round(self._loop.time() - member.last_contact_at, 3),
-        }
+        return member.describe(None if seat is None else len(seat.held), self._loop.time())
 
     def version_of(self, worker: str) -> str:
         """Return a worker's app version; empty if unknown."""
@@ -395,7 +387,7 @@ class WorkerPool:
             elif isinstance(message, Declined):
                 self._declined(message)
             elif isinstance(message, TimedOut):
-                self._timed_out(message)
+                self._timed_out(member, message)
             elif isinstance(message, Built):
                 self._built(member, message.job)
             elif isinstance(message, Stuck):
@@ -437,15 +429,15 @@ class WorkerPool:
     def _declined(self, message: Declined) -> None:
         job = self._jobs.get(message.job)
         if job is not None:
-            if message.code == AppError.code and isinstance(job.message, Run):
-                self.unbuilt.record(job.message.task, message.message)
-            self._counts["declined"] += job.end(from_fault(Fault(message.code, message.message)))
+            if message.fault.code == AppError.code and isinstance(job.message, Run):
+                self.unbuilt.record(job.message.task, message.fault.message)
+            self._counts["declined"] += job.end(from_fault(message.fault))
             self._forget(message.job)
 
-    def _timed_out(self, message: TimedOut) -> None:
+    def _timed_out(self, member: SupervisedWorker, message: TimedOut) -> None:
         job = self._jobs.get(message.job)
         if job is not None:
-            self._counts["timed_out"] += job.end(error_of(message.code, message.message))
+            self._counts["timed_out"] += job.time_out(from_fault(message.fault), message.prediction, member.name)
             self._calls.abandon(job)
 
     def _built(self, member: SupervisedWorker, number: int) -> None:

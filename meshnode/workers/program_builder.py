@@ -16,12 +16,13 @@ from typing import Any, TypeAlias
 
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import error_location, one_line
-from meshnode.errors import AppError, InvalidInput, UnknownMethod
+from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
 from meshnode.programs.adapters import adapter_for
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.referenced_globals import ReferencedGlobals
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
+from meshnode.recovery import Reason
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
@@ -152,13 +153,16 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         variables = {} if values is None else variables_of(values, app.variables)
         given = None if values is None or copies else _apply_state(instance, values)
     except (AppError, InvalidInput) as error:
-        raise type(error)(f"program {name!r}: {redacted_message(error)}") from None
+        reason = error.reason or (Reason.BUILD_FAILED if isinstance(error, AppError) else Reason.BAD_STATE)
+        raise error_of(error.code, f"program {name!r}: {redacted_message(error)}", reason=reason) from None
     except Interrupted:
         raise
     except BaseException as error:
         place = error_location(error)
         at = f" ({place})" if place else ""
-        raise AppError(f"program {name!r}: its builder raised {one_line(error)}{at}") from error
+        raise AppError(
+            f"program {name!r}: its builder raised {one_line(error)}{at}", reason=Reason.BUILD_FAILED
+        ) from error
     own_call = partial(_isolate_calls, state=given, package=builder.__module__, keeps=app.keeps.get(name, "nothing"))
     if has_life_cycle(instance):
         try:
@@ -204,7 +208,9 @@ def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] 
         return values
     if set(values) <= {"variables"}:
         return None  # variables are passed through the session
-    raise AppError(f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`")
+    raise AppError(
+        f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`", reason=Reason.TAKES_NO_STATE
+    )
 
 
 def _takes_state(instance: Any) -> bool:

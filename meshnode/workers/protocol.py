@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from channels.errors import Fault
 from channels.text import kind_of, with_readable_text
 from meshnode.core.text.redaction import redacted_message
 from meshnode.programs.roles import Group
@@ -115,6 +116,13 @@ class Stop(msgspec.Struct, array_like=True, frozen=True, tag=8):
     """Tells the worker to exit immediately."""
 
 
+class Extend(msgspec.Struct, array_like=True, frozen=True, tag=9):
+    """Add time to a job's timeout, because its model requests waited for capacity."""
+
+    job: int
+    seconds: float
+
+
 # From a worker.
 
 
@@ -147,19 +155,21 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=23):
 
 
 class Declined(msgspec.Struct, array_like=True, frozen=True, tag=24):
-    """A job could not be run, and its slot is free. `code` is a MeshError code."""
+    """A job could not be run, and its slot is free."""
 
     job: int
-    code: str
-    message: str
+    fault: Fault
 
 
 class TimedOut(msgspec.Struct, array_like=True, frozen=True, tag=25):
-    """A job timed out. `code` is a MeshError code. The job keeps its slot until `Done` or `Stuck` follows."""
+    """A job timed out. It keeps its slot until `Done` or `Stuck` follows.
+
+    prediction: the packed prediction, if the timeout came while scoring it.
+    """
 
     job: int
-    code: str
-    message: str
+    fault: Fault
+    prediction: bytes = b""
 
 
 class Built(msgspec.Struct, array_like=True, frozen=True, tag=30):
@@ -196,7 +206,7 @@ class WorkerModelUsage(msgspec.Struct, array_like=True, frozen=True, tag=29):
     uses: list[Use]
 
 
-ToWorker: TypeAlias = Begin | Run | RunTool | Cancel | Ping | Variables | ToolResult | Stop
+ToWorker: TypeAlias = Begin | Run | RunTool | Cancel | Ping | Variables | ToolResult | Stop | Extend
 FromWorker: TypeAlias = (
     Hello | Ready | Failed | Built | Done | Declined | TimedOut | Stuck | Pong | ToolCall | WorkerModelUsage
 )

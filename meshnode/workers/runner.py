@@ -24,7 +24,7 @@ from meshnode import usage
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.errors import Closed, MeshError, MeshTimeout, UnknownMethod, from_fault
+from meshnode.errors import Closed, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
 from meshnode.programs.tasks.result import TaskError, TaskReply
@@ -39,6 +39,7 @@ from meshnode.workers.protocol import (
     Cancel,
     Declined,
     Done,
+    Extend,
     FromWorker,
     Ping,
     Pong,
@@ -58,8 +59,9 @@ from meshnode.workers.task_setup import (
     Metric,
     Scored,
     TaskRecorder,
+    build_program,
     prepare,
-    stored_prediction,
+    ready_program,
     task_variables,
 )
 from meshnode.workers.threads import Interrupted, Job, Threads
@@ -78,13 +80,16 @@ _NOTHING: Mapping[str, Any] = MappingProxyType({})
 class _Running:
     """A running job. outcome: the message to send when it ends. calls: its pending tool calls."""
 
-    __slots__ = ("calls", "dropped", "is_built", "job", "outcome", "program", "task", "thread", "timer", "work")
+    __slots__ = (
+        "calls", "dropped", "is_built", "job", "outcome", "prediction", "program", "task", "thread", "timer", "work",
+    )  # fmt: skip
 
     def __init__(self, job: int, work: Task | RunTool) -> None:
         self.job = job
         self.work = work
         self.outcome: FromWorker | None = None
         self.program: Program | None = None
+        self.prediction = b""
         self.is_built = False
         self.thread: Job | None = None
         self.task: asyncio.Task[None] | None = None
@@ -130,7 +135,7 @@ class Runner:
         except Exception as error:
             fault = redacted_fault(error)
             if isinstance(message, Run | RunTool):
-                self._send(Declined(message.job, fault.code, fault.message))
+                self._send(Declined(message.job, fault))
 
     def _act(self, message: ToWorker) -> None:
         if isinstance(message, Run):
@@ -143,6 +148,8 @@ class Runner:
             self._send(Pong())
         elif isinstance(message, Cancel):
             self._cancel(message.job)
+        elif isinstance(message, Extend):
+            self._postpone(self._running.get(message.job), message.seconds)
         elif isinstance(message, RunTool):
             self._run_tool(message)
         elif isinstance(message, ToolResult):
@@ -163,7 +170,7 @@ class Runner:
     def _run(self, job: int, task: Task) -> None:
         self._free_slots -= 1
         running = self._running[job] = _Running(job, task)
-        running.program = stored_prediction(task) or self._programs.built(task.program, task.state)
+        running.program = ready_program(self._programs, task)
         running.is_built = running.program is not None
         self._arm(running)
         if running.program is not None and running.program.is_async:
@@ -180,7 +187,7 @@ class Runner:
                 raise UnknownMethod(f"no tool {message.name!r}; available: {known}")
             args = tool.check(unpack(message.args))
         except MeshError as error:
-            running.outcome = Declined(message.job, error.code, str(error))
+            running.outcome = Declined(message.job, to_fault(error))
             self._finish(running)
             return
         self._arm(running)
@@ -209,6 +216,12 @@ class Runner:
             seconds = (run_s if running.is_built else build_s)(work.timeout_s, declared)
         running.timer = self._loop.call_later(seconds, self._expire, running)
 
+    def _postpone(self, running: _Running | None, seconds: float) -> None:
+        if running is not None and running.timer is not None and not running.dropped:
+            due = running.timer.when() + seconds
+            running.timer.cancel()
+            running.timer = self._loop.call_at(due, self._expire, running)
+
     def _timeout_error(self, running: _Running) -> MeshError:
         work = running.work
         if isinstance(work, RunTool):
@@ -229,17 +242,15 @@ class Runner:
             if now < running.timer.when():
                 return
             for other in self._running.values():
-                if other is not running and other.timer is not None and not other.dropped:
-                    due = other.timer.when() + now - self._last_message_at
-                    other.timer.cancel()
-                    other.timer = self._loop.call_at(due, self._expire, other)
+                if other is not running:
+                    self._postpone(other, now - self._last_message_at)
             running.timer.cancel()
             self._expire(running)
         raise Interrupted
 
     def _expire(self, running: _Running) -> None:
         late = self._timeout_error(running)
-        self._send(TimedOut(running.job, late.code, str(late)))
+        self._send(TimedOut(running.job, to_fault(late), running.prediction))
         self._drop(running, MeshTimeout("the run that called this tool timed out"))
         if running.thread is not None:
             self._threads.interrupt(running.thread)
@@ -338,9 +349,9 @@ class Runner:
         program = running.program
         if program is None:
             try:
-                program = self._programs.build(task.program, task.state)
+                program = build_program(self._app, self._programs, task)
             except MeshError as error:
-                running.outcome = Declined(running.job, error.code, str(error))
+                running.outcome = Declined(running.job, to_fault(error))
                 return
             if running.dropped:
                 return  # timed out or cancelled during the build
@@ -352,7 +363,7 @@ class Runner:
         try:
             inputs, metric, _ = prepare(self._app, task)
         except MeshError as error:
-            running.outcome = Declined(running.job, error.code, str(error))
+            running.outcome = Declined(running.job, to_fault(error))
             return
         # A fresh context keeps context variables from leaking into the next run.
         running.outcome = Context().run(self._call_sync, running, program, inputs, metric)
@@ -369,7 +380,7 @@ class Runner:
             value = program.call(inputs, session)
             if inspect.isawaitable(value):
                 value = _result(asyncio.run_coroutine_threadsafe(_outcome(value), self._loop).result())
-            prediction = _pack_prediction(program, value)
+            prediction = running.prediction = _pack_prediction(program, value)
             if metric is not None:
                 score = metric(value)
         except BaseException as raised:  # includes SystemExit, which must end only the run, not the worker
@@ -384,13 +395,13 @@ class Runner:
             try:
                 inputs, metric, is_immediate = prepare(self._app, task)
             except MeshError as refused:
-                running.outcome = Declined(running.job, refused.code, str(refused))
+                running.outcome = Declined(running.job, to_fault(refused))
                 return
             session = self._session(running, program)
             variables_here.set(session.variables)
             log_context.set(self._trace(running))
             value = await program.call(inputs, session)
-            prediction = _pack_prediction(program, value)
+            prediction = running.prediction = _pack_prediction(program, value)
             if metric is not None:
                 score = metric(value) if is_immediate else await self._in_thread(partial(metric, value))
         except BaseException as raised:  # includes a cancellation that the program caused itself

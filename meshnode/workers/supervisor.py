@@ -16,7 +16,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 import structlog
 
@@ -89,6 +89,19 @@ class SupervisedWorker:
     def is_up(self) -> bool:
         """Whether the worker has loaded the app."""
         return self.ready.done() and not self.ready.cancelled() and self.ready.exception() is None
+
+    def describe(self, busy: int | None, now: float) -> dict[str, Any]:
+        """Return the worker's status. busy: the number of its tasks; None if it is not assigned any yet."""
+        stats = self.worker.read_stats()
+        return {
+            "name": self.name,
+            "pid": self.worker.pid,
+            "state": "retiring" if self.retiring else "ready" if busy is not None else "starting",
+            "busy": busy or 0,
+            "rss_bytes": stats.rss_bytes if stats is not None else None,
+            "age_s": round(now - self.started_at, 3),
+            "silent_s": round(now - self.last_contact_at, 3),
+        }
 
 
 class PoolCallbacks(Protocol):

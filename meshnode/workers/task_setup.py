@@ -14,8 +14,9 @@ from meshnode.errors import InvalidInput
 from meshnode.programs.app import App
 from meshnode.programs.tasks.observation import ObservedVariables, TaskObserver, current_observer
 from meshnode.programs.tasks.result import Observed, Scores, TaskError, TaskReply
+from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import guarded
-from meshnode.workers.program_builder import Program
+from meshnode.workers.program_builder import Program, Programs, build
 from meshnode.workers.protocol import FILES_VARIABLE, Task
 
 #: The first metric's score, and the details if there are any.
@@ -26,11 +27,18 @@ Metric: TypeAlias = Callable[[Any], Scored]
 UNSCORED: Scored = None, None
 
 
-def stored_prediction(task: Task) -> Program | None:
-    """If the task only rescores a stored prediction, return a program that returns that prediction."""
-    if task.options is None or (packed := task.options.prediction) is None:
-        return None
-    return Program(task.program, lambda _inputs: unpack(packed))
+def ready_program(programs: Programs, task: Task) -> Program | None:
+    """Return the task's program, or None if it needs building. For a stored prediction, it returns that prediction."""
+    if task.options is not None and (packed := task.options.prediction) is not None:
+        return Program(task.program, lambda _inputs: unpack(packed))
+    return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)
+
+
+def build_program(app: App, programs: Programs, task: Task) -> Program:
+    """Build the task's program. Raises UnknownMethod, AppError, InvalidInput."""
+    if task.options is not None and task.options.rebuild:
+        build(app, task.program, task.state)  # only a check: calls keep their one instance for each worker
+    return programs.build(task.program, task.state)
 
 
 def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
@@ -41,10 +49,15 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
         functions = metric_results.resolve(
             [task.metric, *(task.options.metrics if task.options else ())], metrics.of_app(app)
         )
+    options = task.options
+    if options is not None and options.is_probe and options.prediction is None and not app.is_repeatable(task.program):
+        raise InvalidInput(f"program {task.program!r} is not repeatable", reason=Reason.NOT_REPEATABLE)
     inputs = unpack(task.inputs)
     if not isinstance(inputs, Mapping):
         kind = type(inputs).__name__
-        raise InvalidInput(f"program {task.program!r}: inputs must be a mapping by name, not a {kind}")
+        raise InvalidInput(
+            f"program {task.program!r}: inputs must be a mapping by name, not a {kind}", reason=Reason.BAD_INPUTS
+        )
     if task.metric is None:
         return inputs, None, True
     # Unpack again, because the program may mutate its inputs.

@@ -7,14 +7,17 @@ whose thread uses CPU; if there is none, the overdue jobs are retried in isolati
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 
 from meshnode.errors import MeshError, MeshTimeout
+from meshnode.programs.tasks.model_requests import TaskRequests, task_requests
 from meshnode.programs.tasks.timeouts import UNDECLARED, ProgramTimeouts, build_s, run_timeout_error
 from meshnode.workers.assignment import Assignment
 from meshnode.workers.jobs import Job
 from meshnode.workers.process_stats import read_jobs
-from meshnode.workers.protocol import RunTool
+from meshnode.workers.protocol import Extend, RunTool
 from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
 
 MIN_TICKS = 3
@@ -36,6 +39,22 @@ class TimeoutEnforcer:
         self._supervisor = supervisor
         self._time_limits = time_limits
         self._ticks: dict[SupervisedWorker, dict[int, int]] = {}  # CPU ticks per job at the first check
+
+    @contextmanager
+    def tracking(self, job: Job) -> Iterator[None]:
+        """Track a task's model requests during this block, and extend its timeout by their waits."""
+        job.requests = task_requests.local[job.mark] = TaskRequests(partial(self._extend, job))
+        try:
+            yield
+        finally:
+            del task_requests.local[job.mark]
+            job.requests = None  # it refers to the job
+
+    def _extend(self, job: Job, seconds: float) -> None:
+        holder = self._supervisor.members.get(self._assignment.holder(job.number) or "")
+        if holder is not None and job.sent_at:
+            job.sent_at += seconds
+            holder.worker.send(Extend(job.number, seconds))
 
     def check(self, now: float, *, grace_s: float) -> int:
         """Interrupt or kill blocked workers; return the number of jobs failed. grace_s: the delay before that."""

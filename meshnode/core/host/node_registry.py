@@ -25,6 +25,7 @@ from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.user_directories import home
 from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
+from meshnode.recovery import Reason
 
 MIN_TOKEN = 20
 MAX_TOKEN = 16_384  # it must fit into the request headers
@@ -109,7 +110,9 @@ def find(wanted: str | None) -> LocalNode:
     if matches:
         raise MeshError(f"{len(matches)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
     if not nodes:
-        raise MeshError(NO_NODE if wanted is None else f"no node named {wanted!r}: {NO_NODE}")
+        raise MeshError(
+            NO_NODE if wanted is None else f"no node named {wanted!r}: {NO_NODE}", reason=Reason.NO_LOCAL_NODE
+        )
     raise MeshError(f"no node named {wanted!r} is running here; running nodes: {listed}")
 
 

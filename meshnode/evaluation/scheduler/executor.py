@@ -11,18 +11,21 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol, TypeAlias, cast
+from typing import Protocol, TypeAlias, cast
 
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import classify
-from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.evaluation.scheduler.plan import Failure, Plan
 from meshnode.mesh import Mesh
+from meshnode.programs.tasks.model_requests import MAX_WAIT_S
 
 REPLY_GRACE_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
+QUERY_TIMEOUT_S = 5.0
 
 #: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
 SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
@@ -34,10 +37,6 @@ class HostFailure:
 
     place: str = ""
     pause_s: float = 0.0
-
-
-#: The verdict that drops an example as if it had never run.
-DROP: Final = HostFailure("left")
 
 
 class TaskOwner(Protocol):
@@ -53,7 +52,7 @@ class TaskOwner(Protocol):
         ...
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
-        """Store a reply for `count`, and classify it: None if final, DROP to discard the example, otherwise retryable.
+        """Store a reply for `count`, and classify it: None if final, otherwise retryable.
 
         Raises MeshError if the reply is unreadable.
         """
@@ -92,12 +91,16 @@ async def _request_after_close(_node: str, _task: RunTask, _within_s: float) -> 
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """An in-flight call. `sent_at` is loop time and `within_s` is its timeout."""
+    """An in-flight call. `sent_at` is loop time.
+
+    within_s: its timeout, which starts again while its node reports delayed tasks. watchdog: enforces it.
+    """
 
     send: Send
     sent_at: float
     within_s: float
     reply: asyncio.Future[TaskReply]
+    watchdog: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
 
 class PlanExecutor:
@@ -119,6 +122,7 @@ class PlanExecutor:
         pace: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._request = request or (lambda node, task, within_s: mesh.request(node, task, timeout_s=within_s))
+        self._mesh = mesh
         self._plan = plan
         self._owner = owner
         self._tick_s = tick_s
@@ -172,9 +176,10 @@ class PlanExecutor:
         task = self._owner.task(send)
         # Allow twice the timeout, because the task may be queued behind another.
         within_s = 2 * task.timeout_s + REPLY_GRACE_S
+        longest_s = within_s + MAX_WAIT_S
         try:
             request = (
-                self._request(send.node, task, within_s) if self._pace is None else self._paced(send, task, within_s)
+                self._request(send.node, task, longest_s) if self._pace is None else self._paced(send, task, longest_s)
             )
         except MeshError as error:
             self.perform(self._plan.failed(send.call, classify(error, silent=False), error))
@@ -182,22 +187,50 @@ class PlanExecutor:
         reply = asyncio.ensure_future(request)
         self._calls[send.call] = call = _Call(send, self._loop.time(), within_s, reply)
         reply.add_done_callback(partial(self._ended, call))
+        if self._pace is None:
+            self._watch(call)
+
+    def _watch(self, call: _Call) -> None:
+        def check() -> None:
+            call.watchdog = self._loop.create_task(self._check_overdue(call))
+
+        call.watchdog = self._loop.call_later(call.within_s, check)
+
+    async def _check_overdue(self, call: _Call) -> None:
+        """Give up on a call, unless its node has stopped the clocks of tasks or has tasks queued."""
+        is_delayed = False
+        with suppress(MeshError):  # an older node, or one that has hung
+            query = HasDelayedTasks(call.within_s)
+            is_delayed = await self._mesh.request(call.send.node, query, timeout_s=QUERY_TIMEOUT_S)
+        if is_delayed:
+            self._watch(call)
+        elif not call.reply.done() and self._calls.pop(call.send.call, None) is not None:
+            call.reply.cancel()
+            late = MeshTimeout(f"no answer within {call.within_s:g} s")
+            self._report(call, lambda: self._plan.failed(call.send.call, Failure.GONE, late))
 
     async def _paced(self, send: Send, task: RunTask, within_s: float) -> TaskReply:
         assert self._pace is not None
         await self._pace()
         self._calls[send.call].sent_at = self._loop.time()  # exclude the rate limiter's delay
+        self._watch(self._calls[send.call])
         return await self._request(send.node, task, within_s)
 
     def _ended(self, call: _Call, reply: asyncio.Future[TaskReply]) -> None:
         number = call.send.call
+        if call.watchdog is not None:
+            call.watchdog.cancel()
+            call.watchdog = None  # it refers to the call
         if not reply.cancelled():
             reply.exception()  # mark it as retrieved
         if self._calls.get(number) is not call or self._owner.over:
             return  # cancelled by us
         del self._calls[number]
+        self._report(call, lambda: self._outcome(call, reply))
+
+    def _report(self, call: _Call, outcome: Callable[[], list[Effect]]) -> None:
         try:
-            self.perform(self._outcome(call, reply))
+            self.perform(outcome())
         except Exception as unforeseen:  # a callback's exception would be lost in the loop's handler
             self._owner.abort(call.send.index, unforeseen)
 
@@ -212,17 +245,17 @@ class PlanExecutor:
         except MeshError as error:
             return self._failed(call, seconds, error)
         except TimeoutError:
-            return self._failed(call, seconds, MeshTimeout(f"no answer within {call.within_s:g} s"))
+            return self._failed(call, seconds, MeshTimeout(f"no answer within {seconds:.0f} s"))
         if host_failure is None:
             return self._plan.answered(send.call, seconds, response.in_line, response.seconds)
-        if host_failure is DROP:
-            return self._plan.drop(send.index)
         return self._plan.failed_on_host(
             send.call, place=host_failure.place, pause_ticks=int(host_failure.pause_s / self._tick_s)
         )
 
     def _failed(self, call: _Call, seconds: float, error: MeshError) -> list[Effect]:
-        failure = classify(error, silent=seconds >= call.within_s - 0.5, retry_timeouts=self._retry_timeouts)
+        failure = classify(
+            error, silent=seconds >= call.within_s + MAX_WAIT_S - 0.5, retry_timeouts=self._retry_timeouts
+        )
         if failure is Failure.INCAPABLE:
             self.unable[call.send.node] = error
         ticks = int(error.retry_after_s / self._tick_s) + 1

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from meshnode.mesh import Request
+from meshnode.mesh import ChannelName, Request
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError as TaskError
 from meshnode.programs.tasks.result import TaskReply as TaskReply
@@ -16,7 +16,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     program: its name in the app.
     example: a packed mapping.
     state: the program's JSON state; None for the default.
-    timeout_s: the run time limit, from the start in the worker. It is shorter than the request's timeout.
+    timeout_s: the run time limit, from the start in the worker. Waits for a model's limits do not count.
     attempt: 1 for the first try.
     run_id: groups an evaluation's tasks in logs and spans.
     accounted: whether to include model usage and steps in the reply.
@@ -50,3 +50,13 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     user: str = ""
     options: TaskOptions | None = None
     lane: int | None = None
+
+
+class HasDelayedTasks(Request[bool], array_like=True, frozen=True):
+    """Asks whether tasks on a node have waited for a slot or a limit in the last `within_s` seconds."""
+
+    command: ClassVar[str] = "mesh.task.delayed"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = bool
+
+    within_s: float

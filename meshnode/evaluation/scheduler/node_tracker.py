@@ -130,7 +130,8 @@ class NodeTracker:
             if is_alone:
                 return starved.reason  # the name, program or state is at fault
             return type(starved.reason)(
-                f"{no_eligible_node_error(others, self._program, self._tags)}; and here: {starved.reason}"
+                f"{no_eligible_node_error(others, self._program, self._tags)}; and here: {starved.reason}",
+                reason=starved.reason.reason,
             )
         if self._distributed == "auto" and starving_s < STARVATION_TIMEOUT_S:
             return None

@@ -118,6 +118,7 @@ class Plan:
         self._is_stopped = False
         self._reason: MeshError = Unreachable("there is no node to run it on")
         self.slots = 0  # total over all current nodes
+        self.max_in_flight: int | None = None  # see `row_limit`
         self.sends = 0
         self.retries = 0
         self.hedges = 0
@@ -251,6 +252,19 @@ class Plan:
             effects.append(Cancel(call))
         return effects + self._assign()
 
+    def take_unsent(self) -> list[int]:
+        """Remove and return the examples that have never been sent."""
+        unsent, self._fresh = self._fresh, deque()
+        return [example.index for example in unsent]
+
+    def start_over(self) -> list[int]:
+        """Remove and return all queued examples, and give the nodes that could not run the program another chance."""
+        queued, self._retry_queue = self._retry_queue, []
+        for node in self._nodes.values():
+            node.incapable = None
+            self._refresh(node)
+        return [*sorted(index for index, _ in queued), *self.take_unsent()]
+
     def stop(self) -> None:
         """Stop assigning work. In-flight calls may still finish."""
         self._is_stopped = True
@@ -363,7 +377,7 @@ class Plan:
             return []
         effects = self._hedge()
         skipped: list[tuple[int, _Example]] = []
-        while self._retry_queue and self._open:
+        while self._retry_queue and self._open and self._may_send():
             index, example = heapq.heappop(self._retry_queue)
             node = self._choose(example)
             if node is None:
@@ -373,9 +387,12 @@ class Plan:
                 effects.append(self._send(example, node))
         for waiting in skipped:
             heapq.heappush(self._retry_queue, waiting)
-        while self._fresh and (node := choose(self._with_room(), self._rng)) is not None:
+        while self._fresh and self._may_send() and (node := choose(self._with_room(), self._rng)) is not None:
             effects.append(self._send(self._fresh.popleft(), node))
         return effects
+
+    def _may_send(self) -> bool:
+        return self.max_in_flight is None or len(self._calls) < self.max_in_flight
 
     def _with_room(self) -> list[NodeCapacity]:
         """Return the nodes that can take a task.
@@ -416,8 +433,8 @@ class Plan:
     def _find_late(self) -> None:
         """Queue late calls for hedging. Hedges take priority over new examples, so their share is capped."""
         limits = self._limits
-        if not limits.hedge_factor or len(self._durations) < limits.hedge_samples:
-            return
+        if not limits.hedge_factor or len(self._durations) < limits.hedge_samples or self.max_in_flight is not None:
+            return  # under a limit, a hedge would only join the same queue
         p95_s = sorted(self._durations)[int(0.95 * (len(self._durations) - 1))]
         late_after = max(limits.hedge_least_ticks, int(limits.hedge_factor * p95_s / limits.tick_s))
         for call, held in self._calls.items():

@@ -15,11 +15,12 @@ from typing import Any
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import BudgetUsedUp, InvalidInput
-from meshnode.evaluation.budget import used_up
+from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
 from meshnode.evaluation.store.runs import Finished
+from meshnode.programs.tasks.result import TaskError
 
 PAGE = 500
 
@@ -87,7 +88,7 @@ class ForwardJournal:
 
     def note_error(self, error: Exception) -> None:
         """Remember whether a forward failed because a budget was used up."""
-        self.budget_error = self.budget_error or used_up(str(error))
+        self.budget_error = self.budget_error or budget_error_of(TaskError.from_exception(error))
 
     def close(self, *, done: bool) -> None:
         """Record the run's final state and close the store."""

@@ -26,6 +26,7 @@ from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.upstream_errors import SHOULD_RETRY
+from meshnode.programs.tasks.model_requests import clock_stopped
 
 log = structlog.get_logger("meshnode.models")
 
@@ -137,7 +138,8 @@ class _LimitedBackend:
         try:
             is_reserved = (self._server, flow) not in self._limits.queues and self._reserve(admission, budgets) is None
             if not (is_reserved and self._limits.try_enter(admission.charge)):
-                await self._wait(flow, admission, () if is_reserved else budgets)
+                with clock_stopped(call.origin.mark):
+                    await self._wait(flow, admission, () if is_reserved else budgets)
         except BaseException:
             self._release(admission)
             raise

@@ -28,7 +28,8 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
 
     model: the mesh model for the program's chat requests. cache: False bypasses all response caches. is_pinned: the
     task's variables replace the shared ones. metrics: further metrics. prediction: a packed prediction to score,
-    instead of running the program.
+    instead of running the program. is_probe: the task repeats an example that has already succeeded. rebuild: call the
+    program's builder again.
     """
 
     model: str = ""
@@ -36,6 +37,8 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     is_pinned: bool = False
     metrics: tuple[str, ...] = ()
     prediction: bytes | None = None
+    is_probe: bool = False
+    rebuild: bool = False
 
 
 def fact(kind: str, name: str, value: Any) -> Fact:

@@ -5,26 +5,65 @@ from __future__ import annotations
 import msgspec
 
 from meshnode.account import Account
+from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import describe_exception
-from meshnode.errors import RemoteError, to_fault
+from meshnode.errors import BudgetUsedUp, MeshError, to_fault
 from meshnode.programs.tasks.observation import Fact
+from meshnode.recovery import Reason
+
+MAX_CAUSES = 20
+#: The code of a task that exceeded its timeout with no server to blame.
+OWN_TIMEOUT = "task_timeout"
 
 
 class TaskError(msgspec.Struct, array_like=True, frozen=True):
     """An exception raised by the program or metric, without meshnode's traceback frames.
 
-    code: the code of a `RemoteError`, such as "http_500".
+    code: decides how the error is handled. It is the code of the failed model request behind the exception, such as
+        "http_500", or else the exception's own code or type name. Earlier releases leave it empty.
+    refusal: the gateway's message about that request, which the exception may have reworded.
+    is_provisional: the run stopped before the error was final, so resuming it tries the row again.
     """
 
     type: str
     message: str
     traceback: str = ""
     code: str = ""
+    refusal: str = ""
+    is_provisional: bool = False
 
     @classmethod
     def from_exception(cls, error: BaseException) -> TaskError:
         """Describe an exception, with secrets redacted. Never raises."""
-        return cls(*describe_exception(error), to_fault(error).code if type(error) is RemoteError else "")
+        kind, message, traceback = describe_exception(error)
+        try:
+            return cls(kind, message, traceback, *(refusal_behind(error) or (to_fault(error).code, "")))
+        except Exception:  # a user's exception class may raise on any attribute access
+            return cls(kind, message, traceback, kind)
+
+
+def refusal_behind(error: BaseException) -> tuple[str, str] | None:
+    """Return the code and message of a used-up budget or an unknown model among an exception's causes.
+
+    This covers requests that no node can attribute to a task, such as those of a metric in the caller's process.
+    """
+    cause: BaseException | None = error
+    for _ in range(MAX_CAUSES):
+        if cause is None:
+            break
+        if isinstance(cause, BudgetUsedUp):
+            return cause.code, redacted_message(cause)
+        if isinstance(cause, MeshError) and cause.reason == Reason.NO_SUCH_MODEL:
+            return cause.reason, redacted_message(cause)
+        if getattr(cause, "provider_code", None) == "limit_reached":  # DSPy keeps only this of the gateway's response
+            return BudgetUsedUp.code, str(getattr(cause, "message", cause))
+        body = getattr(cause, "body", None)  # the vendors' clients keep the error response
+        if isinstance(body, dict):
+            fields = inner if isinstance(inner := body.get("error"), dict) else body
+            if fields.get("reason") == BudgetUsedUp.code:
+                return BudgetUsedUp.code, str(fields.get("message"))
+        cause = cause.__cause__ or cause.__context__
+    return None
 
 
 class Scores(msgspec.Struct, array_like=True, frozen=True):
@@ -55,7 +94,8 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     prediction: packed; empty if the program raised. score: finite; None without a metric or on error. seconds: time in
     the program and metric, excluding queueing. version: the app version, if known. account: usage and steps, if
     requested. in_line: the queue position on arrival; 0 if a slot was free, 1 if not reported. observed: set if
-    the task had options.
+    the task had options. waited_s: the part of `seconds` in which its model requests waited for a limit or a slot.
+    has_timed_out: `error` is the task's timeout, which is raised instead if nothing else is known.
     """
 
     prediction: bytes = b""
@@ -68,3 +108,5 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     in_line: int = 1
     scores: Scores | None = None
     observed: Observed | None = None
+    waited_s: float = 0.0
+    has_timed_out: bool = False

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from meshnode.errors import AppError, MeshTimeout
+from meshnode.recovery import Reason
 
 BUILD_TIMEOUT_S = 120.0  # a first run also builds the program, which may involve slow imports
 MAX_TIMEOUT_S = 7 * 86400.0
@@ -52,4 +53,5 @@ def run_timeout_error(program: str, given_s: float, declared: ProgramTimeouts) -
 def build_timeout_error(program: str, given_s: float, declared: ProgramTimeouts) -> AppError:
     """Return the error for a build timeout: an AppError, because every other example would fail too."""
     setting = f"raise build_timeout_s in @app.program({program!r}), or check what blocks its builder"
-    return AppError(f"program {program!r} was not built within {build_s(given_s, declared):g} s; {setting}")
+    message = f"program {program!r} was not built within {build_s(given_s, declared):g} s; {setting}"
+    return AppError(message, reason=Reason.BUILD_FAILED)

@@ -323,7 +323,7 @@ async def test_failure_on_all_nodes_fails_each_row_without_retries() -> None:
         raise LMAuthError("no such key")
 
     nodes = [Node(name, {"qa": rejects}, 2, delay_s=0.001) for name in "ab"]
-    result = await evaluate(as_mesh(MeshStandIn(Node("caller", {}, 0), *nodes)), "qa", examples(100))
+    result = await evaluate(as_mesh(MeshStandIn(Node("caller", {}, 0), *nodes)), "qa", examples(60))
     assert {row.error.type for row in result.results if row.error} == {"LMAuthError"}
-    assert result.failed == 100
-    assert sum(sum(node.seen.values()) for node in nodes) <= 102
+    assert result.failed == 60
+    assert sum(sum(node.seen.values()) for node in nodes) <= 62

@@ -9,12 +9,11 @@ from meshnode.cli.run_rows import print_comparison
 from meshnode.errors import MeshTimeout, Overloaded, RemoteError, UnknownMethod
 from meshnode.evaluation import outages
 from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.outages import OutageRetries, is_infrastructure_failure
+from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.models.advertisements import no_such_model
 from meshnode.programs.tasks.result import TaskError
 from tests.meshnode.evaluation.mesh import Node, as_mesh, double, examples, mesh_of, rows
 from tests.waiting import until
-
-DOWN = TaskError("RemoteError", "away", code="http_500")
 
 
 def unavailable_for(numbers):
@@ -33,7 +32,7 @@ def unavailable_for(numbers):
         (RemoteError("bad key", code="http_401"), True),
         (Overloaded("busy"), True),
         (MeshTimeout("no response from the model server"), True),
-        (UnknownMethod("no node offers a model 'm'"), True),
+        (no_such_model("m", ["n"]), True),
         (UnknownMethod("this node has no tool 'x'"), False),
         (RemoteError("a/b: raised by a tool", code="KeyError"), False),
         (ValueError("no"), False),
@@ -82,30 +81,24 @@ async def test_a_diff_without_comparable_rows_shows_each_runs_own_score(tmp_path
 
 async def test_evaluation_waits_out_an_outage_and_reports_why(monkeypatch):
     monkeypatch.setattr(outages, "FIRST_DELAY_S", 0.01)
-    down, seen = set(range(10, 40)), []
-    mesh, _ = mesh_of(2, unavailable_for(down))
+    down, seen = set(), []
+    program = unavailable_for(down)
+
+    def breaks_after_ten(inputs):
+        if inputs["n"] == 10 and not began:
+            began.append(True)
+            down.update(range(40))
+        return program(inputs)
+
+    began = []
+    mesh, _ = mesh_of(1, breaks_after_ten, slots=1)
     run = asyncio.create_task(
         evaluate(as_mesh(mesh), "qa", examples(40), wait_out_outages=True, on_progress=seen.append)
     )
-    await until(lambda: seen and seen[-1].waiting and seen[-1].done == 10)
+    await until(lambda: seen and (seen[-1].waiting or "").startswith("waiting"))
     assert seen[-1].waiting == "waiting out an outage: ConnectionRefusedError: the server is down"
     down.clear()
     assert rows(await run) == rows(await evaluate(as_mesh(mesh), "qa", examples(40)))
-
-
-@pytest.mark.parametrize(("reason", "expected"), [(None, 0), ("waiting: m on a fails (500)", 1)])
-async def test_timeout_counts_as_infrastructure_while_the_model_server_fails(monkeypatch, reason, expected):
-    async def report_reason(_mesh, _done, _crowded, report):
-        report(reason)
-
-    async def time_out(_task):
-        raise MeshTimeout("program 'qa' ran too long")
-
-    monkeypatch.setattr("meshnode.evaluation.coordinator.report_wait_reasons", report_reason)
-    mesh, (node,) = mesh_of(1, double)
-    node.answer = time_out
-    result = await evaluate(as_mesh(mesh), "qa", examples(1))
-    assert (result.failed, result.infrastructure_failed) == (1, expected)
 
 
 async def test_evaluation_waits_for_a_node():
@@ -119,30 +112,3 @@ async def test_evaluation_waits_for_a_node():
     mesh.join(Node("late", {"qa": double}, 2))
     assert (await run).nodes == {"late": 5}
     assert seen[-1].waiting is None
-
-
-def simulate(fails, count=100):
-    """Return the time of each final failure by index, and the number of attempts."""
-    retries, failed, attempts = OutageRetries(), {}, 0
-    for now in range(4000):
-        for index in retries.take_due(now) if now else range(count):
-            attempts += 1
-            error = DOWN if fails(index, now) else None
-            if not retries.defer(index, error, now) and error:
-                failed[index] = now
-    assert retries.reason is None
-    return failed, attempts
-
-
-def test_long_outage_is_probed_sparingly_and_fails_nothing():
-    failed, attempts = simulate(lambda index, now: index >= 20 and index != 22 and now < 3600)
-    assert not failed
-    assert attempts < 200 + 3600 / outages.MAX_DELAY_S
-
-
-def test_inputs_that_crash_the_server_do_not_block_the_run():
-    failed, _ = simulate(lambda index, now: index % 10 == 3)
-    assert sorted(failed) == list(range(3, 100, 10))
-    assert max(failed.values()) < 30
-    failed, _ = simulate(lambda index, now: index == 99)
-    assert failed[99] > outages.AMBIGUOUS_WAIT_S

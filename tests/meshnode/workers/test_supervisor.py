@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from meshnode.errors import AppError, MeshError, MeshTimeout
+from meshnode.errors import AppError, MeshError, MeshTimeout, to_fault
 from meshnode.programs.app import App
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers import supervisor
@@ -235,7 +235,7 @@ async def late(pool: WorkerPool, worker: Puppet) -> int:
     """Run a task in this worker until it can't be stopped."""
     running = asyncio.ensure_future(pool.run(task("echo")))
     [job] = await until(lambda: worker.jobs)
-    worker.say(TimedOut(job, MeshTimeout.code, "too long"))
+    worker.say(TimedOut(job, to_fault(MeshTimeout("too long"))))
     with pytest.raises(MeshTimeout):
         await running
     return job

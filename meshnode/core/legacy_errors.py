@@ -1,0 +1,37 @@
+"""Recognizes errors by their wording, for nodes and stored rows of releases that sent no code or reason.
+
+No other module may branch on an error's text. The strings are those of the earlier releases, so they never change.
+"""
+
+from __future__ import annotations
+
+import re
+
+from meshnode.errors import BudgetUsedUp, MeshError
+from meshnode.recovery import Reason
+
+_BUDGET_USED_UP = re.compile(r"the budget of .+? is used up[^\n]*")
+_MODEL_ENDPOINT = re.compile(r"the model server|[^\s/:]+/\S+: ")
+_REASONS = {
+    "it was sent a state but takes none": Reason.TAKES_NO_STATE,
+    "inputs must be a mapping": Reason.BAD_INPUTS,
+    "its builder raised": Reason.BUILD_FAILED,
+    "a personal key with read access": Reason.READ_KEY_ACCEPTED,
+}
+
+
+def reason_of(error: MeshError) -> str:
+    """Return an error's reason. If its sender gave none, infer it from the message."""
+    return error.reason or next((reason for text, reason in _REASONS.items() if text in str(error)), "")
+
+
+def budget_error_in(message: str) -> BudgetUsedUp | None:
+    """Return the budget error that a message without a code quotes, if any."""
+    found = _BUDGET_USED_UP.search(message) if "is used up" in message else None
+    return None if found is None else BudgetUsedUp(found[0])
+
+
+def names_model_failure(error_type: str, message: str) -> bool:
+    """Return whether a message without a code reports a failing model server, or a model that no node offers."""
+    is_from_server = error_type == "RemoteError" and _MODEL_ENDPOINT.match(message) is not None
+    return is_from_server or "no node offers a model" in message

@@ -1,0 +1,167 @@
+"""Connects an evaluation to its `OutageDetector`: starts examples and probes, and releases final rows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from meshnode.core.serialization import pack
+from meshnode.errors import AppError, MeshError
+from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.evaluation.outages import PROBES, Accept, GiveUp, OutageDetector, Pause, Probe, Stage, Start, summarize
+from meshnode.evaluation.pending import PendingExample
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.scheduler.effects import Effect
+from meshnode.evaluation.scheduler.plan import Plan
+from meshnode.programs.tasks.observation import TaskOptions
+from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Reason
+
+PROBE = -1  # a probe's index in the plan
+
+
+class GoodExample(NamedTuple):
+    """An example that succeeded with this state. prediction: None if it is unknown."""
+
+    example: Any
+    packed: bytes
+    state: bytes | None
+    prediction: Any
+
+
+class GoodExamples(deque[GoodExample]):
+    """The examples that probes repeat. The trials of an optimisation share them."""
+
+    def __init__(self) -> None:
+        super().__init__(maxlen=PROBES)
+
+
+class OutageHandler:
+    """Schedules one evaluation's examples.
+
+    pending: the evaluation's examples by index. options: those of its tasks. waits, gives_up: see `OutageDetector`.
+    only_scores: the evaluation scores stored predictions, so probes must not run the program either.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        perform: Callable[[Iterable[Effect]], None],
+        pending: dict[int, PendingExample],
+        options: TaskOptions | None,
+        good: GoodExamples,
+        *,
+        waits: bool,
+        gives_up: bool,
+        only_scores: bool,
+    ) -> None:
+        self.detector = OutageDetector(waits=waits, gives_up=gives_up)
+        self._plan = plan
+        self._perform = perform
+        self._pending = pending
+        self._options = options or TaskOptions()
+        self._good = good
+        self._waits = waits
+        self._only_scores = only_scores
+        self._probed: list[GoodExample] = []  # a snapshot, so that repeated probes use the same example
+        self._clock = asyncio.get_running_loop().time
+        self.hopeless: TaskError | None = None
+
+    def add(self, index: int) -> None:
+        """Run a pending example, now or after the outage."""
+        if self.detector.add(index):
+            self._perform(self._plan.add(index))
+
+    def note_success(self, example: Any, packed: bytes, state: bytes | None, prediction: Any) -> None:
+        """Remember an example for probes. One that succeeds amid failures may not need what is down."""
+        if not self._good or (self._waits and not self.detector.holds_failures):
+            self._good.append(GoodExample(example, packed, state, prediction))
+
+    def is_final(self, row: Row) -> bool:
+        """Record an attempt's outcome, and return whether it is the example's row."""
+        pending, error = self._pending[row.index], row.error
+        if row.index == PROBE:
+            del self._pending[PROBE]
+            self.detector.probed(error, _stage_of(row))
+            return False
+        if error is None:
+            self.detector.succeeded(row.index)
+            self.note_success(pending.example, pending.packed, pending.state, row.prediction)
+            return True
+        if pending.is_restored and not is_infrastructure_failure(error):
+            pending.discard_prediction()  # it may be what the metric rejects, and the program may have been fixed
+            self.detector.repeat(row.index)
+            return False
+        if not self.detector.failed(row.index, error, _stage_of(row), self._clock()):
+            return True
+        pending.hold(row)
+        return False
+
+    def hold_unbuilt(self, error: MeshError) -> bool:
+        """Hold the queued examples after a failed build, if a probe can show whether that is an outage."""
+        if not (self._waits and self._good):
+            return False
+        failure = TaskError(type(error).__name__, str(error), code=Reason.BUILD_FAILED)
+        for index in self._plan.start_over():
+            self._pending[index].reply = None
+            self.is_final(Row(index, 0.0, None, failure))
+        return True
+
+    def step(self, *, is_drained: bool) -> Iterator[Row]:
+        """Start what is due, and yield the failed rows that have become final. Raises AppError for a failed build."""
+        self.detector.good = len(self._good)
+        for action in self.detector.step(self._clock(), is_drained=is_drained):
+            match action:
+                case Start(index):
+                    self._pending[index].reply = None
+                    self._perform(self._plan.add(index))
+                case Pause():
+                    self._probed = []
+                    self.detector.put_back(self._plan.take_unsent())
+                case Probe():
+                    self._pending[PROBE] = self._probe(action)
+                    self._perform(self._plan.add(PROBE))
+                case Accept(index):
+                    row = self._pending[index].failure
+                    assert row is not None, "only a held failure is accepted"
+                    if row.error is not None and row.error.code == Reason.BUILD_FAILED:
+                        raise AppError(row.error.message, reason=Reason.BUILD_FAILED)
+                    yield row
+                case GiveUp(error):
+                    self.hopeless = error
+
+    def _probe(self, probe: Probe) -> PendingExample:
+        if probe.number >= len(self._probed):
+            self._probed = list(reversed(self._good))
+        good = self._probed[probe.number]
+        is_scored = good.prediction is not None and (self._only_scores or probe.stage == "metric")
+        options = replace(
+            self._options,
+            cache=False,
+            is_probe=True,
+            rebuild=probe.stage == "build",
+            prediction=pack(good.prediction) if is_scored else None,
+        )
+        return PendingExample(good.example, good.packed, options, good.state)
+
+    def provisional_rows(self) -> Iterator[Row]:
+        """Yield the held failures that a stopped run should store: those with a prediction, or all if it gave up."""
+        for pending in list(self._pending.values()):
+            row = pending.failure
+            if row is not None and row.error is not None and (row.prediction is not None or self.hopeless):
+                yield replace(row, error=replace(row.error, is_provisional=True))
+
+
+def nothing_succeeded(error: TaskError) -> str:
+    """Return the reason for ending a hopeless run."""
+    return f"no example succeeded, so the run was stopped; the last error was {summarize(error)}"
+
+
+def _stage_of(row: Row) -> Stage:
+    if row.error is not None and row.error.code == Reason.BUILD_FAILED:
+        return "build"
+    return "program" if row.prediction is None else "metric"
