@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import nullcontext
 
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshError, Overloaded, UnknownMethod, Unreachable
@@ -22,6 +23,7 @@ from meshnode.models.stored_responses import may_be_stored_elsewhere, reference_
 from meshnode.models.tracing import answer_within, begin_span
 from meshnode.models.upstream_errors import summarize_error
 from meshnode.models.verdicts import Verdict, verdict_of
+from meshnode.programs.tasks.model_requests import clock_stopped
 
 
 class ModelDispatcher:
@@ -122,8 +124,11 @@ class ModelDispatcher:
                     used.append(chosen.target)
             return chosen
 
-        def pause(pause_s: float) -> Awaitable[None]:
-            return self.waits.pause(call.model, absence() or (tried[-1].last_failure if tried else ""), pause_s)
+        async def pause(pause_s: float) -> None:
+            last = tried[-1] if tried else None
+            is_waiting_for_room = last is not None and last.is_busy  # other failures count as the task's time
+            with clock_stopped(call.origin.mark) if is_waiting_for_room else nullcontext():
+                await self.waits.pause(call.model, absence() or (last.last_failure if last else ""), pause_s)
 
         def absence() -> str:
             return "" if self._local(call.model) is not None else self._absence(call.model)
@@ -140,24 +145,27 @@ class ModelDispatcher:
 class _NamedEndpoint:
     """Labels an endpoint's responses and errors with its name. last_failure: shown during backoff."""
 
-    __slots__ = ("_send", "endpoint", "last_failure", "target")
+    __slots__ = ("_send", "endpoint", "is_busy", "last_failure", "target")
 
     def __init__(self, target: RoutableEndpoint, send: Backend, endpoint: str) -> None:
         self.target = target
         self._send = send
         self.endpoint = endpoint
         self.last_failure = ""
+        self.is_busy = False
 
     async def answer(self, call: Call) -> Answer:
         """Send the request to the endpoint."""
         try:
             answer = await self._send(call)
         except MeshError as error:
+            self.is_busy = verdict_of(error) is Verdict.BUSY
             self.last_failure = format_wait_reason(self.endpoint, str(error))
             error.args = (f"{self.endpoint}: {error}",)
             raise
         if answer.status >= 400:
-            problem = "refuses calls" if verdict_of(answer) is Verdict.BUSY else "fails"
+            self.is_busy = verdict_of(answer) is Verdict.BUSY
+            problem = "refuses calls" if self.is_busy else "fails"
             self.last_failure = format_wait_reason(
                 self.endpoint, f"{SERVER} {problem} ({summarize_error(answer.status, answer.body or b'')})"
             )

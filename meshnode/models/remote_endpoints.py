@@ -18,6 +18,7 @@ from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
 from meshnode.models.stored_responses import HoldsResponse
+from meshnode.programs.tasks.model_requests import clock_stopped
 
 MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
 #: Further requests to an endpoint queue on this node. If they filled the channel's window, they would poll for it and
@@ -110,7 +111,8 @@ class RemoteEndpoint:
             raise RemoteError(f"this node's release lacks /v1/{PATHS[call.form]}; upgrade it", code="bad_answer")
         flow = flow_of(call)
         if not self._window.try_enter(flow):
-            await self._window.wait(flow)
+            with clock_stopped(call.origin.mark):
+                await self._window.wait(flow)
         name = self._names().get(self.node_id, "")  # look it up now: the member may be gone by the end
         try:
             answer = await (self._streamed(call, name) if call.stream else self._whole(call))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import AsyncExitStack, nullcontext
 
 import msgspec
@@ -29,6 +29,8 @@ from meshnode.models.upstream_errors import SHOULD_RETRY
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 log = structlog.get_logger("meshnode.models")
+
+LEASE_WAIT_S = 1.0
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
@@ -139,7 +141,8 @@ class _LimitedBackend:
             is_reserved = (self._server, flow) not in self._limits.queues and self._reserve(admission, budgets) is None
             if not (is_reserved and self._limits.try_enter(admission.charge)):
                 with clock_stopped(call.origin.mark):
-                    await self._wait(flow, admission, () if is_reserved else budgets)
+                    waiting = self._wait(flow, admission, () if is_reserved else budgets)
+                    await (waiting if call.may_wait else _briefly(waiting))
         except BaseException:
             self._release(admission)
             raise
@@ -231,6 +234,14 @@ class _LimitedBackend:
             update = None if is_rate_limited else learner.on_unreported(clock(), learned)
         if update is not None:
             limits.learn(self._server, update)
+
+
+async def _briefly(waiting: Awaitable[None]) -> None:
+    """Wait long enough to lease quota that the mesh has left, but not for more to accrue."""
+    try:
+        await asyncio.wait_for(waiting, LEASE_WAIT_S)
+    except TimeoutError:
+        raise Overloaded("this model's rate limit is reached", retry_after_s=10.0) from None
 
 
 def _limit_error(message: str, reason: str | None = None) -> Answer:

@@ -14,6 +14,7 @@ from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, summarize_error
 from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
+from meshnode.programs.tasks.model_requests import clock_stopped
 
 MAX_QUEUED = 16_384  # queue capacity; beyond it, the longest flow's newest request is rejected
 WAIT_S = 600.0  # longest time in the queue
@@ -204,7 +205,8 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
             if not call.may_wait:  # a group queues where the delay is shortest
                 queued = (throttle.waiting + 1) / throttle.allowed
                 raise Overloaded("this model has no free slot", retry_after_s=min(queued, MAX_COOLDOWN_S))
-            await throttle.wait(flow)
+            with clock_stopped(call.origin.mark):
+                await throttle.wait(flow)
         began = throttle.round
         try:
             answer = await backend(call)
