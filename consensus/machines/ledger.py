@@ -227,6 +227,7 @@ class Ledger:
     def __init__(self) -> None:
         self._state = State()
         self._rules: dict[str, Rules] = {}
+        self._spellings: dict[str, tuple[str, ...]] = {}  # account names by their lower case; derived, like `_rules`
 
     def __len__(self) -> int:
         return len(self._state.accounts)
@@ -237,6 +238,10 @@ class Ledger:
     def rules(self, account: str) -> Rules | None:
         """Return an account's effective limits, or None if it has none."""
         return self._rules.get(account)
+
+    def spellings(self, account: str) -> tuple[str, ...]:
+        """Return the accounts whose names equal this one regardless of case, sorted."""
+        return self._spellings.get(account.lower(), ())
 
     def period(self, account: str, number: int) -> int:
         """Return the `Want.period` id for a day or month number. A recreated account gets different ids."""
@@ -283,6 +288,14 @@ class Ledger:
         """Replace the ledger with the result of `dump`. Raises msgspec.DecodeError."""
         self._state = _decode(data) if data else State()
         self._rules = {name: account.rules for name, account in self._state.accounts.items()}
+        self._spellings = {}
+        for name in self._rules:
+            self._index(name)
+
+    def _index(self, account: str) -> None:
+        names = sorted(name for name in {account, *self._spellings.pop(account.lower(), ())} if name in self._rules)
+        if names:
+            self._spellings[account.lower()] = tuple(names)
 
     def _check(self, command: Command) -> None:
         if isinstance(command, Take):
@@ -318,6 +331,7 @@ class Ledger:
             self._rules.pop(command.account, None)
         else:
             self._rules[command.account] = rules
+        self._index(command.account)
         return Limited(rules)
 
     def _take(self, log_ms: int, take: Take) -> Taken:

@@ -21,11 +21,21 @@ def key() -> None:
 @click.argument("name")
 @click.option("--expires", metavar="WHEN", help="A duration such as 12h or 30d, or a date such as 2031-06-30 [never].")
 @click.option("--model", "models", metavar="NAME", multiple=True, help="Allow only this model; repeatable [all].")
+@click.option(
+    "--program", "programs", metavar="NAME", multiple=True, help="Allow only this program, and any --model; repeatable."
+)
 @click.option("--read", is_flag=True, help="Also allow reading the dashboard, metrics, runs and variables.")
 @node_option
 @json_option
 def add(
-    *, name: str, expires: str | None, models: tuple[str, ...], read: bool, node: str | None, as_json: bool
+    *,
+    name: str,
+    expires: str | None,
+    models: tuple[str, ...],
+    read: bool,
+    node: str | None,
+    as_json: bool,
+    programs: tuple[str, ...] = (),
 ) -> None:
     """Create a personal API key for user NAME, and print it once.
 
@@ -34,6 +44,8 @@ def add(
     allowed = [model.strip() for given in models for model in given.split(",")]
     expires_in_s = None if expires is None else unix_time_of(expires, "--expires", future=True) - time.time()
     body = {"name": name, "expires_in_s": expires_in_s, "models": allowed, "read": read}
+    if programs:  # nodes of earlier releases reject the field
+        body["programs"] = [program.strip() for given in programs for program in given.split(",")]
     created = post(_chosen(node), "/models/keys", body)
     if as_json:
         print_json(created)
@@ -98,4 +110,5 @@ def _chosen(node: str | None) -> str | None:
 
 def _row(one: dict[str, Any]) -> tuple[str, ...]:
     expires = "expired" if one["expired"] else one["expires"] or "never"
-    return one["name"], ", ".join(one["models"] or ["all"]), "yes" if one["read"] else "no", one["created"], expires
+    allowed = [*(one["models"] or ()), *(f"program {name}" for name in one.get("programs", ()))]
+    return one["name"], ", ".join(allowed or ["all"]), "yes" if one["read"] else "no", one["created"], expires

@@ -18,6 +18,8 @@ from meshnode.errors import AppError
 BASE_VARIABLE = "_MESHNODE_MODELS_BASE"
 KEY_VARIABLE = "_MESHNODE_MODELS_KEY"
 
+#: The user of a request that could belong to any of several. It is not a valid name for a key.
+UNKNOWN_USER = "?"
 
 #: Program name, run id, task marker (`meshnode.programs.tasks.abandoned`) and user.
 Names: TypeAlias = tuple[str, str, str, str]

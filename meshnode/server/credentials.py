@@ -18,6 +18,7 @@ from starlette.requests import cookie_parser
 from consensus.machines.api_keys import ApiKey
 from meshnode.server.access_rules import Access
 from meshnode.server.gateway.authentication import GatewayKeys, bearer_of, has_credential
+from meshnode.server.gateway.key_scope import programs_of
 
 SESSION_LIFETIME_S = 12 * 3600
 
@@ -35,10 +36,16 @@ class Principal(NamedTuple):
     is_session: bool = False
     user: str = ""
 
+    @property
+    def is_operator(self) -> bool:
+        """Whether the sender has the node token, or signed in with it."""
+        return self.is_admin or (self.is_session and self.personal is None)
+
     def has_access(self, access: Access) -> bool:
         """Whether the sender may use a route of this level."""
-        if access == "program":  # a program can use any model, so a key that is limited to some may not call it
-            return not self.is_session and (self.personal is None or not self.personal.models)
+        if access == "program":  # the route checks which programs
+            key = self.personal
+            return not self.is_session and (key is None or not key.models or bool(programs_of(key)))
         return self.is_admin if access == "admin" else self.can_read
 
 

@@ -15,6 +15,7 @@ from meshnode.errors import MeshError, UnknownMethod
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.accounts import split_server
 from meshnode.models.limits.set_limit import commit_limit
+from meshnode.models.limits.user_accounts import DEFAULT, USER, copies_of_default
 
 REQUEST_TIMEOUT_S = 5.0
 
@@ -31,6 +32,15 @@ class IsConfigured(Request[bool], array_like=True, frozen=True):
 
 async def end(mesh: Mesh, account: str) -> Rules:
     """Remove manual and learned limits and return the remaining rules. Raises NoLeader or OutcomeUnknown."""
+    ledger, remaining = mesh.state.machine.ledger, NONE
+    for spelling in (account.startswith(USER) and ledger.spellings(account)) or (account,):
+        remaining = remaining.over(await _end(mesh, spelling))
+    if account == DEFAULT and remaining == NONE:
+        await asyncio.gather(*(commit_limit(mesh.state, Limit(copy, NONE)) for copy in copies_of_default(ledger)))
+    return remaining
+
+
+async def _end(mesh: Mesh, account: str) -> Rules:
     await commit_limit(mesh.state, Limit(account, NONE, "server"))
     for server in [name for name, _ in mesh.state.machine.ledger if split_server(name)[0] == account != name]:
         await commit_limit(mesh.state, Limit(server, NONE, "server"))

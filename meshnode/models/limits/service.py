@@ -22,6 +22,7 @@ from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
+from meshnode.models.gateway_address import UNKNOWN_USER
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
@@ -30,6 +31,7 @@ from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
+from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -154,7 +156,12 @@ class LimitService:
 
     async def _declare(self) -> None:
         try:
-            await self.rules(list(self._configured))
+            configured = [account for account in self._configured if not account.startswith(USER)]
+            if self._shares is None:
+                await self._open(list(self._configured), is_paid=False)
+            while self._configured:
+                await self._commit_configured(next(iter(self._configured)))
+            await self.rules(configured)  # also learns the date, for daily budgets
         except MeshError as error:
             log.debug("limits not committed yet", error=str(error))
         finally:
@@ -170,14 +177,34 @@ class LimitService:
         """
         if self._shares is None:
             await self._open(accounts, is_paid)
-        for account in accounts:
-            while account in self._configured:
-                await self._commit_configured(account)
+        while pending := self._uncommitted(accounts):
+            await self._commit_configured(pending[0])
+        if (user := next((one for one in accounts if one.startswith(USER)), None)) is not None:
+            of_user = await accounts_of_user(self._mesh.state, user, is_paid=is_paid)
+            accounts = [*(one for one in accounts if one != user), *of_user]
         ledger = self.ledger
         found = [(account, rules) for account in accounts if (rules := ledger.rules(account)) is not None]
         if not self._calendar.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
             await self.sync_clock()
         return found
+
+    def may_limit(self, accounts: Sequence[str]) -> bool:
+        """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""
+        ledger = self.ledger
+        has_default = ledger.rules(DEFAULT) is not None and any(one.startswith(USER) for one in accounts)
+        return has_default or bool(self._uncommitted(accounts)) or any(map(ledger.spellings, accounts))
+
+    def _uncommitted(self, accounts: Sequence[str]) -> list[str]:
+        """Return the configured accounts that apply to these, and are not in the ledger yet."""
+        if not self._configured:
+            return []
+        users = {name for one in accounts if one.startswith(USER) for name in (one.lower(), DEFAULT)}
+        is_unknown = USER + UNKNOWN_USER in users
+        return [
+            one
+            for one in self._configured
+            if one in accounts or one.lower() in users or (is_unknown and one.startswith(USER))
+        ]
 
     def check_size(self, charge: Charge) -> None:
         """Raise InvalidInput if a request exceeds a token limit by itself."""
@@ -263,8 +290,7 @@ class LimitService:
         try:
             await state.freshness.require_known()
             if not state.freshness.is_synced:
-                is_limited = any(account in self._configured or self.ledger.rules(account) for account in accounts)
-                if not (is_paid or is_limited):
+                if not (is_paid or self.may_limit(accounts)):
                     return
                 await state.synced(SYNC_S)
         except NoLeader:
@@ -458,7 +484,7 @@ class LimitService:
 
     def _used_up(self, account: str, charge: Charge) -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
-        scope, _, name = account.partition(" ")
+        scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
         budget, remedy = format_limit(rules, "money"), "raise it"
         message = f"the budget of {name_of(account)} is used up ({budget})"
         if self._shares is not None and (left := self._shares.left(account)):

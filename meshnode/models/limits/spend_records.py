@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import string
 import time
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -26,6 +27,7 @@ MAX_ROWS = 1000
 By: TypeAlias = Literal["model", "program", "run", "node", "user"]
 
 _KEY = ("hour", "model", "program", "run", "node", "user")
+_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ADD = """INSERT INTO spent VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
     ON CONFLICT DO UPDATE SET calls = calls + excluded.calls, prompt = prompt + excluded.prompt,
     completion = completion + excluded.completion, money = money + excluded.money,
@@ -36,6 +38,16 @@ _ADD_UNCONFIRMED = """UPDATE cut_off SET money = money + ?
 SUMS = "sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut)"
 ALL_ROWS = """(SELECT *, 0 AS cut FROM spent
     UNION ALL SELECT hour, model, program, run, node, user, 0, 0, 0, money, 0, money FROM cut_off)"""
+
+
+def comparable(by: By, name: str) -> str:
+    """Return a name in the form in which it is compared. User names ignore the case of ASCII letters."""
+    return name.translate(_LOWER) if by == "user" else name
+
+
+def compared_column(by: By) -> str:
+    """Return the SQL for a column's `comparable` form."""
+    return "lower(user)" if by == "user" else by
 
 
 class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
@@ -116,7 +128,7 @@ class SpendRecords:
             raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
         for key, row in self._pending.items():
             name = str(key[_KEY.index(by)])
-            if int(key[0]) >= since // 3600 and only in ("", name):
+            if int(key[0]) >= since // 3600 and comparable(by, only) in ("", comparable(by, name)):
                 sums[name] = sums.get(name, SpendTotal(name)).plus(SpendTotal(name, *row))
         return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:MAX_ROWS]
 
@@ -125,8 +137,8 @@ class SpendRecords:
             return []
         rows = self.database.connection().execute(
             f"SELECT {by}, {SUMS} FROM {ALL_ROWS}"  # noqa: S608 - one of By
-            f" WHERE hour >= ? AND ? IN ('', {by}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT ?",
-            (int(since // 3600), only, MAX_ROWS),
+            f" WHERE hour >= ? AND ? IN ('', {compared_column(by)}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT ?",
+            (int(since // 3600), comparable(by, only), MAX_ROWS),
         )
         return [SpendTotal(*row) for row in rows]
 

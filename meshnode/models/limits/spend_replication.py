@@ -19,7 +19,16 @@ from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Member, Mesh, Request
-from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, GetSpend, SpendRecords, SpendTotal
+from meshnode.models.limits.spend_records import (
+    ALL_ROWS,
+    MAX_ROWS,
+    SUMS,
+    GetSpend,
+    SpendRecords,
+    SpendTotal,
+    comparable,
+    compared_column,
+)
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -144,8 +153,9 @@ class SpendReplication:
             (source,) = database.execute("SELECT id FROM source").fetchone() or (self._new_source,)
             for other, *row in database.execute(
                 f"SELECT source, {query.by}, {SUMS} FROM copies"  # noqa: S608 - one of By
-                f" WHERE source != ? AND hour >= ? AND ? IN ('', {query.by}) GROUP BY 1, 2 ORDER BY 6 DESC LIMIT ?",
-                (source, int(query.since // 3600), query.only, 10 * MAX_ROWS),
+                f" WHERE source != ? AND hour >= ? AND ? IN ('', {compared_column(query.by)})"
+                " GROUP BY 1, 2 ORDER BY 6 DESC LIMIT ?",
+                (source, int(query.since // 3600), comparable(query.by, query.only), 10 * MAX_ROWS),
             ):
                 found.setdefault(other, []).append(SpendTotal(*row))
         except sqlite3.Error as error:
@@ -188,6 +198,7 @@ async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: GetSpend, timeout_
             largest[source, total.name] = max(known, total, key=lambda one: (one.calls, one.money))
     sums: dict[str, SpendTotal] = {}
     for (_, name), total in largest.items():
-        if query.only in ("", name):  # older releases ignore the filter
-            sums[name] = sums[name].plus(total) if name in sums else total
+        key = comparable(query.by, name)
+        if comparable(query.by, query.only) in ("", key):  # older releases ignore the filter
+            sums[key] = sums[key].plus(total) if key in sums else total
     return sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))

@@ -97,12 +97,12 @@ class ResponseOwners:
     def _record(self, user: str, payload: bytes) -> None:
         with suppress(*UNDECODABLE):
             for one in _decode_stored(payload).ids():
-                self._users[hash(one)] = user
+                self._users[hash(one)] = user.lower()
                 if len(self._users) > MAX_IDS:
                     self._users.popitem(last=False)
 
     def _has_other_owner(self, user: str, ids: list[str]) -> bool:
-        return any(self._users.get(hash(one), "") not in ("", user) for one in ids)
+        return any(self._users.get(hash(one), "") not in ("", user.lower()) for one in ids)
 
     async def _on_query(self, query: HasOtherOwner, _: Caller) -> bool:
         return self._has_other_owner(query.user, query.ids)

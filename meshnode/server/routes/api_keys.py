@@ -20,6 +20,7 @@ from meshnode.errors import InvalidInput, OutcomeUnknown
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.authentication import new_personal_key
+from meshnode.server.gateway.key_scope import models_of, programs_of, scope_of
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
@@ -36,6 +37,7 @@ class AddKeyBody(msgspec.Struct, forbid_unknown_fields=True):
     expires_in_s: float | None = None
     models: tuple[str, ...] = ()
     read: bool = False
+    programs: tuple[str, ...] = ()
 
 
 class RevokeKeyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -78,7 +80,7 @@ class ApiKeyRoutes:
         secret, digest = new_personal_key()
         now = time.time()
         expires_at = None if body.expires_in_s is None else now + body.expires_in_s
-        key = ApiKey(body.name, digest, now, expires_at, tuple(dict.fromkeys(body.models)), body.read)
+        key = ApiKey(body.name, digest, now, expires_at, scope_of(body.models, body.programs), body.read)
         return json_response({"key": secret, **await self._commit("key.add", body.name, AddKey(key))})
 
     async def revoke(self, request: Request) -> Response:
@@ -109,7 +111,8 @@ class ApiKeyRoutes:
             ) from None
         assert isinstance(key, ApiKey), "a key command must return the key's record"
         described = _describe(key)
-        audit(action, target=key.user, **{name: described[name] for name in ("expires", "models", "read")})
+        recorded = ("expires", "models", "programs", "read")
+        audit(action, target=key.user, **{name: value for name, value in described.items() if name in recorded})
         return described
 
 
@@ -126,7 +129,8 @@ def _describe(key: ApiKey) -> dict[str, Any]:
         "created": _timestamp(key.created_at),
         "expires": None if key.expires_at is None else _timestamp(key.expires_at),
         "expired": key.is_expired(time.time()),
-        "models": list(key.models) or None,
+        "models": models_of(key) if key.models else None,
+        **({"programs": programs} if (programs := programs_of(key)) else {}),
         "read": key.can_read,
     }
 

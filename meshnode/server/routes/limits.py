@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
@@ -34,6 +35,7 @@ from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
 from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
+from meshnode.models.limits.user_accounts import USER
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
@@ -102,10 +104,9 @@ class LimitRoutes:
         if scopes[0] == "model":
             reject_model_group(given["model"], (offer for _, offer in self._node.models.offers()))
         await state.synced()
+        if scopes[0] == "user":
+            account = _spelling_in_use(state.machine, account)
         known = state.machine.ledger.get(account)
-        user = str(given.get("user") or "")
-        if known is None and (key := state.machine.api_keys.of_user(user)) is not None and key.user != user:
-            raise InvalidInput(f"a limit on {user} would not apply to the API key of {key.user}; use that spelling")
         limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
         audit("limit.set", target=account, **limit_fields(limited.rules))
         return json_response(limit_fields(limited.rules))
@@ -149,6 +150,14 @@ class LimitRoutes:
             if isinstance(one, BaseException) and not isinstance(one, MeshError):
                 raise one
         return [one for one in answers if not isinstance(one, BaseException)]
+
+
+def _spelling_in_use(machine: Machine, account: str) -> str:
+    """Return a user's account as the ledger or else its key spells it, since earlier releases compare exactly."""
+    known, key = machine.ledger.spellings(account), machine.api_keys.of_user(account.removeprefix(USER))
+    if known:
+        return account if account in known else known[0]
+    return account if key is None else USER + key.user
 
 
 def reject_model_group(model: str, offers: Iterable[Offer]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, TypeVar
 
 import msgspec
@@ -15,12 +16,15 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.cancellation import Cancellable
+from meshnode.server.gateway.key_scope import may_call, programs_of
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import json_response
+from meshnode.server.responses import error_response, json_response
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_TIMEOUT_S = 86_400
+KEY_CHECK_S = 0.5  # how often a call in progress checks that its key has not been revoked
+_INTERNAL_INPUTS = "mesh.dspy."
 
 T = TypeVar("T")
 
@@ -58,7 +62,21 @@ class PromotionRoutes:
     async def call(self, request: Request) -> Response:
         """Run the program with its promoted state. The body is the inputs."""
         inputs = await _read(request, dict[str, Any], 'the inputs as a JSON object, such as {"question": "Why?"}')
-        return await self._respond(request, inputs, None)
+        if not request.user.is_admin and any(name.startswith(_INTERNAL_INPUTS) for name in inputs):
+            # Such a call of a DSPy program chooses its own model, and gets the prompts and demos back.
+            raise InvalidInput(f"input names that start with {_INTERNAL_INPUTS!r} are reserved; rename the input")
+        if (key := request.user.personal) is None:
+            return await self._respond(request, inputs, None)
+        if not may_call(key, request.path_params["name"]):
+            return error_response("forbidden", f"this API key may only call {', '.join(programs_of(key))}", 403)
+        responding = asyncio.ensure_future(self._respond(request, inputs, None))
+        try:
+            while not (await asyncio.wait([responding], timeout=KEY_CHECK_S))[0]:
+                if self._node.mesh.state.machine.api_keys.with_digest(key.digest) is None:
+                    return error_response("unauthorized", "this API key was revoked; request a new one", 401)
+            return responding.result()
+        finally:
+            responding.cancel()
 
     async def preview(self, request: Request) -> Response:
         """Run the program with the state in the body."""

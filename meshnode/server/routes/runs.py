@@ -19,9 +19,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.server.gateway.authentication import has_credential
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
+
+_PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
 
 
 class RunRoutes:
@@ -55,7 +58,20 @@ class RunRoutes:
         return handle
 
     def _runs_for(self, request: Request) -> MeshRuns:
-        client, server = request.scope.get("client"), request.scope.get("server")
-        is_proxied = "forwarded" in request.headers or "x-forwarded-for" in request.headers
-        is_local = client and server and client[0] in (server[0], "127.0.0.1", "::1") and not is_proxied
-        return self._local if is_local else self._remote
+        return self._local if _is_from_owner(request) else self._remote
+
+
+def _is_from_owner(request: Request) -> bool:
+    """Return whether a request may see the runs that this machine's user made outside the mesh.
+
+    A proxy makes every client come from this machine. So the sender must also have the node token or, if reads are
+    open, no credential at all and an address instead of a public name in its Host header.
+    """
+    client, server = request.scope.get("client"), request.scope.get("server")
+    is_proxied = any(map(request.headers.get, _PROXY_HEADERS))
+    if is_proxied or not (client and server and client[0] in (server[0], "127.0.0.1", "::1")):
+        return False
+    if request.user is not None:
+        return bool(request.user.is_operator)
+    is_own_name = request.url.hostname in (server[0], "localhost", "127.0.0.1", "::1")
+    return is_own_name and not has_credential(dict(request.scope["headers"]))

@@ -138,13 +138,13 @@ async def test_invalid_changes_are_explained(team: Team) -> None:
         assert (response.status_code, message in response.text) == (400, True), response.text
 
 
-async def test_a_limit_must_spell_the_name_as_its_key_does(team: Team) -> None:
+async def test_a_limit_is_stored_as_its_key_spells_the_name(team: Team) -> None:
     node = await team.node()
     await team.add(node, "alice")
-    misspelt, exact = [
-        await team.send(node, "/models/limits", {"user": name, "budget": 1}) for name in ("Alice", "alice")
-    ]
-    assert (misspelt.status_code, "the API key of alice" in misspelt.text, exact.status_code) == (400, True, 200)
+    for name, rules in (("Alice", {"budget": 1}), ("ALICE", {"requests": 5})):
+        assert (await team.send(node, "/models/limits", {"user": name, **rules})).status_code == 200
+    [limit] = (await team.send(node, "/models/limits")).json()["limits"]
+    assert (limit["name"], limit["budget_usd"], limit["requests_per_minute"]) == ("alice", 1, 5)
     assert (await team.send(node, "/models/spent?since=nan")).status_code == 400
 
 
