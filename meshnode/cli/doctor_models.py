@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.doctor_findings import DoctorCheck
 from meshnode.cli.http_client import get, post
+from meshnode.core.config.vendors import WILDCARDS
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ def check_models(nodes: Iterable[LocalNode]) -> Iterator[DoctorCheck]:
             continue  # a remote node with read-only access
         try:
             models = [one for one in get(node, "/models") if (one["node_id"], one["model"]) not in seen]
+            models = [one for one in models if one["model"] not in WILDCARDS]  # they have no model to ask
             if not models:
                 continue
             states = {one["node_id"]: one["state"] for one in get(node, "/members")}

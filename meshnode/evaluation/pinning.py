@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import asdict
 from typing import Any
 
+from meshnode.core.config.vendors import may_be_offered
 from meshnode.core.serialization import unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.suggestions import did_you_mean
@@ -50,7 +51,7 @@ async def require_model(mesh: Mesh, model: str) -> None:
     deadline = asyncio.get_running_loop().time() + OFFERS_S
     while True:
         names = {offer.model for node in await mesh.request(mesh.me.node_id, GetOffers()) for offer in node.offers}
-        if model in names:
+        if may_be_offered(model, names):
             return
         if asyncio.get_running_loop().time() > deadline:
             raise unknown_model(model, names)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from meshnode.core.backoff import backoff_delay
-from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.models import JobKeySettings, ModelSettings
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
 from meshnode.models.advertisements import Offer, OfferState, fingerprint, next_version
@@ -47,7 +47,8 @@ class Endpoint:
         self.settings = settings
         try:
             self._key = settings.key()
-            register_secret(self._key, *url_secrets(settings.base or ""))
+            if not isinstance(settings, JobKeySettings):  # registered secrets are sent to every worker
+                register_secret(self._key, *url_secrets(settings.base or ""))
             self._provider = provider_of(settings, self._key)
         except ConfigError as error:
             raise ConfigError(f"models.{name}: {error}") from None

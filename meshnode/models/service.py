@@ -12,11 +12,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import structlog
@@ -25,7 +24,7 @@ from consensus.machines.ledger import NANO, NONE, Rules
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
+from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh
 from meshnode.models import discovery, python_api
 from meshnode.models.advertisements import GetOffers, NodeOffers, Offer, no_such_model, pack_offers, unpack_offers
@@ -41,18 +40,23 @@ from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.model_groups import ModelGroup
+from meshnode.models.peer_requests import LocalEndpoint, PeerRequests
 from meshnode.models.remote_endpoints import (
-    DeliveryBarrier,
-    ModelRequest,
     RemoteEndpoints,
-    ResponsePart,
-    response_parts,
 )
 from meshnode.models.request_types import Answer, BackendMiddleware, Call, Origin, Usage
 from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.models.server_pool import ServerPool
-from meshnode.models.stored_responses import HoldsResponse
-from meshnode.models.task_tracking import WaitReporter, tracked
+from meshnode.models.task_tracking import tracked
+from meshnode.models.vendor_models import (
+    MAX_OPENED,
+    UNUSED_S,
+    JobModels,
+    OpenModel,
+    job_key_settings,
+    open_everywhere,
+    vendor_settings,
+)
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import MESH_MODEL_PREFIX, task_costs
 from meshnode.programs.tasks.observation import uncached_runs
@@ -71,8 +75,6 @@ NEW_NODE_TIMEOUT_S = 2.0  # how long a request for an unknown model waits for th
 MAX_NEW_NODES = 8
 DISCOVER_S = 15.0
 MAX_LEFT = 1000
-
-LocalEndpoint: TypeAlias = Endpoint | ServerPool | ModelGroup
 
 
 class Models:
@@ -100,6 +102,7 @@ class Models:
         self._endpoints: dict[str, LocalEndpoint] = {}
         self._limited: dict[str, Rules] = {}  # locally configured user and program limits
         self._gone: dict[str, Offer] = {}  # withdrawn offers that peers may still hold
+        self._opened_at: dict[str, float] = {}  # the endpoints that were opened from a vendor's wildcard
         self._retiring: set[asyncio.Task[None]] = set()
         self._peers = RemoteEndpoints(mesh, lambda: self._names)
         self._names: dict[str, str] = {}  # live members' names by node id
@@ -110,8 +113,7 @@ class Models:
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
         self._changed = asyncio.Event()
         self._offers_fetched = asyncio.Event()  # set after the initial fetch of peers' offers
-        self._peer_requests: Counter[str] = Counter()  # in-flight requests by calling node id
-        self._wait_reporter = WaitReporter(mesh)
+        self._peer_requests = PeerRequests(mesh, self._endpoints, lambda: self._leaving)
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
@@ -120,10 +122,8 @@ class Models:
         mesh.serve(GetRetryWaiters, lambda _, __: self._dispatcher.waits.count() if "_dispatcher" in vars(self) else {})
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(GetTime, lambda _, __: time.time())
-        mesh.serve(ModelRequest, self._handle_request)
-        mesh.serve(HoldsResponse, self._handle_holds)
-        mesh.serve(DeliveryBarrier, lambda _, __: True)
         mesh.serve(GetOffers, self._handle_offers)
+        mesh.serve(OpenModel, lambda request, _: self._open(request.model))
 
     # Requests.
 
@@ -157,7 +157,7 @@ class Models:
                     await self._offers_fetched.wait()
             if not self._is_known(call.model):
                 await asyncio.gather(*map(self._fetch_new_offers, list(self._new_nodes)))
-            if not self._is_known(call.model):
+            if not await self._is_available(call.model):
                 raise self._unknown(call.model)
         if call.origin.run in uncached_runs:
             call = msgspec.structs.replace(call, reuse=False)
@@ -175,6 +175,18 @@ class Models:
 
     def _is_known(self, model: str) -> bool:
         return model in self._endpoints or bool(self._peers.of(model))
+
+    async def _is_available(self, model: str) -> bool:
+        """Return whether a model is known, or has now been opened by the nodes that offer its vendor."""
+        if not self._is_known(model):
+            for node_id, offers in (await open_everywhere(self._mesh, model, self.offers())).items():
+                if node_id != self._node_id:
+                    self._peers.merge(node_id, offers)
+        return self._is_known(model)
+
+    def with_keys(self, secrets: Mapping[str, str]) -> JobModels:
+        """Return the models that the provider keys among a job's secrets give access to. Close it after use."""
+        return JobModels(job_key_settings(secrets, self._settings()), self._build_server, self._mesh.me.name)
 
     async def chat(self, model: str, messages: Messages, **fields: Any) -> ChatResponse:
         """Send a prompt or conversation to a model. `fields` are OpenAI chat completion parameters.
@@ -199,14 +211,15 @@ class Models:
 
     def asked_by(self) -> dict[str, int]:
         """Return the number of in-flight requests from each peer, by node id."""
-        return {node_id: calls for node_id, calls in self._peer_requests.items() if calls}
+        return {node_id: calls for node_id, calls in self._peer_requests.in_flight.items() if calls}
 
     def waits(self, model: str) -> dict[str, float]:
         """Return the remaining backoff for a model in seconds, by reason."""
         return self._dispatcher.waits.reasons(model) if "_dispatcher" in vars(self) else {}
 
-    def _try_each(self, call: Call) -> Awaitable[Answer]:
-        return self._dispatcher.try_each(call, self._unknown)
+    async def _try_each(self, call: Call) -> Answer:
+        await self._is_available(call.model)
+        return await self._dispatcher.try_each(call, self._unknown)
 
     def _server_offers(self, model: str) -> list[Offer]:
         """Return the offers of a model's endpoints, excluding groups."""
@@ -249,6 +262,8 @@ class Models:
         wanted = settings_of(self._config)
         if self._config.discover_models:
             wanted = {**await discovery.discover(discovery.DEFAULT_PORTS.values()), **wanted}
+        opened = {name: found for name in self._opened_at.keys() - wanted if (found := vendor_settings(name, wanted))}
+        wanted |= opened
         before = dict(self._endpoints)
         limited = limits_of(self._config)
         made = self._build_endpoints(wanted)  # may raise, so it precedes every change
@@ -263,11 +278,8 @@ class Models:
         self._limited = limited
         removed = before.keys() - wanted.keys()
         for name in (*removed, *(before.keys() & made.keys())):
-            self._gone[name] = before[name].offer()
-            del self._endpoints[name]
-            task = asyncio.get_running_loop().create_task(before[name].retire())
-            self._retiring.add(task)
-            task.add_done_callback(self._retiring.discard)
+            self._retire(name)
+        self._opened_at = {name: self._opened_at[name] for name in opened}
         self._endpoints.update(made)
         for name in made:
             self._gone.pop(name, None)
@@ -280,6 +292,33 @@ class Models:
             "removed": sorted(removed),
             **({"retried": sorted(retried)} if retried else {}),
         }
+
+    def _retire(self, name: str) -> None:
+        endpoint = self._endpoints.pop(name)
+        self._gone[name] = endpoint.offer()
+        task = asyncio.get_running_loop().create_task(endpoint.retire())
+        self._retiring.add(task)
+        task.add_done_callback(self._retiring.discard)
+
+    def _settings(self) -> dict[str, ModelSettings]:
+        return {name: endpoint.settings for name, endpoint in self._endpoints.items()}
+
+    def _open(self, model: str) -> list[Offer]:
+        """Offer a model of one of this node's vendors."""
+        settings = vendor_settings(model, self._settings())
+        if settings is not None and model not in self._endpoints and len(self._opened_at) < MAX_OPENED:
+            self._endpoints |= self._build_endpoints({model: settings})
+            self._opened_at[model] = time.monotonic()
+            self._gone.pop(model, None)
+            self._changed.set()
+        return [self._endpoints[model].offer()] if model in self._endpoints and not self._leaving else []
+
+    def _close_unused(self) -> None:
+        for name, opened_at in list(self._opened_at.items()):
+            offer = self._endpoints[name].offer()
+            if not offer.answered and not offer.in_flight and time.monotonic() - opened_at > UNUSED_S:
+                del self._opened_at[name]
+                self._retire(name)
 
     def _wake(self, models: Collection[str]) -> None:
         """Wake requests that are waiting for these models."""
@@ -341,7 +380,7 @@ class Models:
         await asyncio.gather(*retiring, self.limits.abandoned.abort(), return_exceptions=True)
         for endpoint in self._endpoints.values():
             await endpoint.aclose()
-        await self._wait_reporter.aclose()
+        await self._peer_requests.aclose()
         await self.limits.aclose()
         self.spending.close()
 
@@ -371,8 +410,8 @@ class Models:
             if member.state in ("dead", "left"):
                 self._peers.forget(member.node_id)
                 self._names.pop(member.node_id, None)
-                if not self._peer_requests[member.node_id]:
-                    del self._peer_requests[member.node_id]
+                if not self._peer_requests.in_flight[member.node_id]:
+                    del self._peer_requests.in_flight[member.node_id]
                 if len(self._left) > MAX_LEFT:
                     self._left.clear()
                 self._left.add(member.node_id)
@@ -392,6 +431,7 @@ class Models:
         """Advertise this node's models on change and periodically, until cancelled."""
         while True:
             self._changed.clear()
+            self._close_unused()
             if self._endpoints or self._limited:
                 self.limits.declare()
             self._advertise()
@@ -419,7 +459,7 @@ class Models:
                 await self.limits.release_leases()
                 await self._spend_copies.push()
         except TimeoutError:
-            log.warning("timed out draining model requests", calls=self._peer_requests.total())
+            log.warning("timed out draining model requests", calls=self._peer_requests.in_flight.total())
 
     def _advertise(self) -> None:
         try:
@@ -459,44 +499,6 @@ class Models:
     def _handle_offers(self, _: GetOffers, __: Caller) -> list[NodeOffers]:
         mine = [endpoint.offer() for endpoint in self._endpoints.values()]
         return [*self._peers.snapshot(), NodeOffers(self._node_id, mine)]
-
-    # Peer request handlers.
-
-    async def _handle_holds(self, message: HoldsResponse, _: Caller) -> bool:
-        endpoint = self._endpoints.get(message.model)
-        return endpoint is not None and await endpoint.holds(message.id)
-
-    def _handle_request(self, message: ModelRequest, caller: Caller) -> Any:
-        endpoint = self._endpoints.get(message.call.model)
-        if endpoint is None or self._leaving:
-            raise Unreachable(f"this node no longer offers the model {message.call.model!r}")
-        if isinstance(endpoint, ServerPool) and message.server in range(len(endpoint.servers)):
-            endpoint = endpoint.servers[message.server or 0]
-        answer = self._streamed if message.call.stream else self._whole
-        return answer(endpoint, message.call, caller.peer)
-
-    async def _whole(self, endpoint: LocalEndpoint, call: Call, peer: str) -> ResponsePart:
-        with self._track_request(peer), self._wait_reporter.serving(call, peer):
-            answer = await endpoint.answer(call)
-            body = await answer.read()
-            return ResponsePart(body, answer.status, answer.headers, answer.usage, True, endpoint.statistics.in_flight)
-
-    async def _streamed(self, endpoint: LocalEndpoint, call: Call, peer: str) -> AsyncIterator[ResponsePart]:
-        with self._track_request(peer), self._wait_reporter.serving(call, peer):
-            parts = response_parts(await endpoint.answer(call), lambda: endpoint.statistics.in_flight)
-            try:
-                async for part in parts:
-                    yield part
-            finally:
-                await parts.aclose()
-
-    @contextmanager
-    def _track_request(self, peer: str) -> Iterator[None]:
-        self._peer_requests[peer] += 1
-        try:
-            yield
-        finally:
-            self._peer_requests[peer] -= 1
 
     def _unknown(self, model: str) -> UnknownMethod:
         return no_such_model(model, {offer.model for _, offer in self.offers()})

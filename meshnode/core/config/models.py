@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -20,6 +20,7 @@ import msgspec
 from consensus.machines.ledger import Rules
 from meshnode.core.config.limits import check_tokens, read_limits
 from meshnode.core.config.validation import parse_section
+from meshnode.core.config.vendors import WILDCARDS
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
@@ -27,6 +28,7 @@ _NAME = re.compile(r"[\w.:/@-]{1,64}")
 _LIMITS = ("requests_per_minute", "tokens_per_minute", "parallel_in_all", "budget_usd")
 _MAX_VALUE = 1_000_000_000_000
 _SECRETS = ("key", "api_key", "token")
+_ONE_MODEL_FIELDS = ("model", "any_of", *_LIMITS)
 _GROUP_FIELDS = ("any_of", "floor", "examples", "metric", "second_usd")
 
 
@@ -108,6 +110,18 @@ class PoolSettings(ModelSettings, frozen=True, kw_only=True):
         return [ModelSettings(**{**shared, "base": base}) for base in self.bases]
 
 
+class JobKeySettings(ModelSettings, frozen=True, kw_only=True):
+    """Settings with a key that belongs to one job. read_key: a function, so that printing the settings is safe."""
+
+    read_key: Callable[[], str]
+
+    def key(self) -> str:
+        """Return the key. Raises ConfigError if it is invalid."""
+        if not (key := self.read_key()).isprintable() or not key.isascii():
+            raise ConfigError("an API key consists of printable ASCII characters")
+        return key
+
+
 class ModelConfigSource(Protocol):
     """The model-related part of a node's configuration."""
 
@@ -152,6 +166,11 @@ def settings_of(config: ModelConfigSource) -> dict[str, ModelSettings]:
         given |= read_models(config.models_file)
     given |= {name: {"base": url} for name, url in config.model_urls.items()}
     return {name: checked(name, values) for name, values in given.items()}
+
+
+def is_model_name(name: str) -> bool:
+    """Return whether a model can have this name in the mesh."""
+    return _NAME.fullmatch(name) is not None
 
 
 def urls_by_model(pairs: Iterable[tuple[str, str]]) -> dict[str, str | tuple[str, ...]]:
@@ -202,13 +221,19 @@ def _resolve_section_paths(section: Mapping[str, Any], folder: Path) -> dict[str
 
 def checked(name: str, values: Any) -> ModelSettings:
     """Validate one section. Raises ConfigError naming the section, the setting and the rule."""
-    if not _NAME.fullmatch(name):
+    if not is_model_name(name) and name not in WILDCARDS:
         raise ConfigError(f"models: {name!r} is not a valid name; use up to 64 letters, digits and . _ - : / @")
     if not isinstance(values, Mapping):
         raise ConfigError(f"models.{name}: must be a section; write [models.{name}] and below it base = …")
     for field in values:
         if field in _SECRETS:
             raise ConfigError(f"models.{name}.{field}: inline API keys are not allowed; use key_file or key_env")
+        if name in WILDCARDS and field in _ONE_MODEL_FIELDS:
+            raise ConfigError(f"models.{name}.{field}: applies to one model; give that model a section of its own")
+    if name in WILDCARDS:
+        vendor = WILDCARDS[name]
+        has_key = "key_file" in values or "key_env" in values
+        values = {"api": vendor.name, **({} if has_key else {"key_env": vendor.key_variables[0]}), **values}
     if isinstance(values.get("base"), list | tuple):
         return _checked_pool(name, values)
     settings = parse_section(f"models.{name}", values, ModelSettings)

@@ -18,6 +18,7 @@ import msgspec
 import structlog
 from starlette.types import Receive, Scope, Send
 
+from meshnode.core.config.vendors import WILDCARDS
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError
 from meshnode.models.advertisements import no_such_model
@@ -183,7 +184,8 @@ class ModelGateway:
         return self._described(name)
 
     def _names(self, holder: KeyHolder) -> list[str]:
-        return sorted({offer.model for _, offer in self._models.offers() if holder.may_use(offer.model)})
+        names = {offer.model for _, offer in self._models.offers()} - WILDCARDS.keys()
+        return sorted(filter(holder.may_use, names))
 
     def _described(self, name: str) -> dict[str, Any]:
         created_at = datetime.fromtimestamp(self._created_at, UTC).isoformat()

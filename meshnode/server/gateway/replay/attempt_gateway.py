@@ -24,6 +24,7 @@ from meshnode.models.service import Models
 from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.app import PREFIX, ModelGateway, Offer
 from meshnode.server.gateway.authentication import GatewayKeys
+from meshnode.server.gateway.error_formats import Refused
 from meshnode.server.gateway.replay.failures import Remedy, diagnose
 from meshnode.server.gateway.replay.flights import Flight
 from meshnode.server.gateway.replay.journal import Journal
@@ -71,6 +72,7 @@ class _AttemptGateway:
 
     def __init__(self, models: Models, mesh: Mesh, attempt: Attempt, journal: Journal) -> None:
         self._models = models
+        self._own_models = models.with_keys(attempt.secrets)
         self._journal = journal
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(user=attempt.user, run=attempt.run_id)
@@ -78,7 +80,8 @@ class _AttemptGateway:
         self._joinable: dict[bytes, list[Flight]] = {}  # by request hash
         self._recent: dict[bytes, int] = {}  # row indexes by digest, until the client's cache surely has them
         self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
-        self._known_models = {offer.model for _, offer in models.offers()}
+        self._offered = {offer.model for _, offer in models.offers() if offer.answered or not offer.failed}
+        self._known_models = set(self._offered)
         self._trusts_callers = True
         self._new_in_a_row = 0
         self._interruption: MeshError | None = None
@@ -96,9 +99,9 @@ class _AttemptGateway:
         """Why requests are being held, if they are."""
         for flight in self._flights:
             if flight.failure is not None:
-                return f"waiting out an outage: {flight.failure}"
-        reasons = (reason for model in self._known_models for reason in self._models.waits(model))
-        return next((f"waiting: {reason}" for reason in reasons), None) if self._flights else None
+                return f"waiting out an outage: {self._codec._hide(str(flight.failure))}"
+        reasons = (reason for model in self._known_models for reason in self._waits(model))
+        return next((f"waiting: {self._codec._hide(reason)}" for reason in reasons), None) if self._flights else None
 
     async def interrupted(self) -> MeshError:
         """Wait until the script must be stopped, and return why."""
@@ -118,6 +121,7 @@ class _AttemptGateway:
                 task.cancel()
             await asyncio.gather(*self._flights.values(), return_exceptions=True)
             await self._journal.aclose()
+            await self._own_models.aclose()
         if self._interruption is None and self.report.requested and self.report.replayed < self.report.recorded:
             self.report.has_diverged = True
 
@@ -154,7 +158,7 @@ class _AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
-            if flight.failure is not None or self._models.waits(call.model):
+            if flight.failure is not None or self._waits(call.model):
                 # The client has timed out, so the script now has an error that a restart will undo.
                 self._interrupt(Unreachable(self.waiting or "the script timed out during an outage"))
             raise
@@ -269,7 +273,10 @@ class _AttemptGateway:
             outcome = await self._send(call, flight)
             if isinstance(outcome, Answer) and outcome.status < 400:
                 return outcome, None
-            error, remedy = diagnose(outcome, is_known_model=call.model in self._known_models, is_own_key=False)
+            is_known, is_own = call.model in self._known_models, self._is_own(call.model)
+            error, remedy = diagnose(outcome, is_known_model=is_known, is_own_key=is_own)
+            if is_own and isinstance(outcome, Answer) and outcome.status in (401, 403):
+                outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
             if flight.has_begun or remedy is Remedy.DELIVER or (remedy is Remedy.PROBE and is_server_well):
                 return outcome, error
             if remedy is Remedy.STOP:
@@ -283,13 +290,20 @@ class _AttemptGateway:
 
     async def _send(self, call: Call, flight: Flight) -> Answer | MeshError:
         try:
-            response = await self._models.ask(call)
+            response = await (self._own_models if self._is_own(call.model) else self._models).ask(call)
             if response.status < 400:
                 flight.failure = None
                 await flight.receive(response)
         except MeshError as error:
             return error
         return response
+
+    def _is_own(self, model: str) -> bool:
+        """Return whether the job's own provider key pays for a model."""
+        return self._own_models.serves(model, self._offered)
+
+    def _waits(self, model: str) -> Mapping[str, float]:
+        return self._own_models.dispatcher.waits.reasons(model) if self._is_own(model) else self._models.waits(model)
 
     async def _probe(self, model: str, pause_s: float) -> bool:
         """Return whether a request that succeeded before still does. Short outages end without paying for this."""

@@ -7,13 +7,14 @@ import asyncio
 import httpx
 import pytest
 
-from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, Unreachable
+from meshnode.core.text.redaction import registered_secrets
+from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.budget import budget_limit, spent_on
 from meshnode.evaluation.store.copies import Delta, fence_of
 from meshnode.jobs.reuse import reused_rows
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.server.gateway.replay import attempt_gateway, journal
-from tests.meshnode.models.stub import chunk, completion, events, whole
+from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
 from tests.meshnode.server.gateway.replay.conftest import RUN, Job, chat, sample
 from tests.waiting import until
 
@@ -235,3 +236,24 @@ async def test_secrets_stay_out_of_rows_and_come_back_in_replay(job: Job) -> Non
         assert response.json()["choices"][0]["message"]["content"] == f"it is {secret}"
     (row,) = await job.rows()
     assert "hunter" not in repr(row)
+
+
+async def test_a_jobs_provider_key_serves_that_job_alone_under_its_budget(job: Job) -> None:
+    key = "made-up-key-of-one-job"
+    await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
+    async with Stub(sample) as vendor:
+        async with job.attempt(OPENAI_API_KEY=key, OPENAI_BASE_URL=vendor.base) as gateway:
+            assert key not in str(gateway.environment)
+            assert (await chat(gateway, model="gpt-4o-mini")).status_code == 200
+            assert (await chat(gateway, model="small", max_tokens=2)).status_code == 200
+            with pytest.raises(UnknownMethod):
+                await job.node.models.chat("gpt-4o-mini", "hi")
+            vendor.answer_by(whole(401, {"error": {"message": f"Incorrect API key provided: {key}"}}))
+            rejected = await chat(gateway, "again", model="gpt-4o-mini")
+        assert [one.headers["authorization"] for one in vendor.asked] == [f"Bearer {key}"] * 2
+    assert (rejected.status_code, "--secret" in rejected.text) == (401, True)
+    assert "authorization" not in job.server.asked[0].headers
+    rows = await job.rows()
+    assert rows[0].account.uses[0].money > 0
+    assert (await spent_on(job.node.mesh, RUN)).calls == 2
+    assert key not in repr(rows) + repr(registered_secrets())
