@@ -1,5 +1,6 @@
 """The app for nodes of every release. Newer features are imported lazily so that old releases can load it."""
 
+import os
 import time
 
 import meshnode
@@ -25,6 +26,22 @@ def asked():
         answer = session.models.chat("small", prompt).text
         account.step("ask", {"text": inputs["text"]}, answer)
         return {"answer": answer}
+
+    return run
+
+
+@app.program("staged")
+def staged():
+    """Ask the model. While a release writes its store, marked rows fail or never finish."""
+
+    def run(inputs, session):
+        if os.environ.get("WRITING_STORE"):
+            if inputs["stage"] == "fails":
+                raise ValueError("not yet")
+            while inputs["stage"] == "hangs":
+                time.sleep(0.05)
+        prompt = f"Text: abc\nAnswer: cba\n\nText: {inputs['text']}\nAnswer:"
+        return {"answer": session.models.chat("small", prompt).text, "temperature": temperature.get()}
 
     return run
 

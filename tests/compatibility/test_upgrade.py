@@ -17,7 +17,7 @@ from tests.waiting import have_voters, wait_until
 
 NODES = 3  # at first all of the first release
 # Today's code runs beside each release, and takes over a data directory from each.
-STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "today"), (2, "today"))
+STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "093d67c"), (2, "today"), (0, "today"))
 ROUNDS = 15  # increments required after each step
 
 

@@ -30,7 +30,9 @@ def main(release):
     for command in (["-m", "meshnode", "keygen", "--out", "mesh.key"], [__file__, "--within"]):
         subprocess.run([sys.executable, *command], env=environment, check=True, cwd=into)
     record_surface(release)
-    (into / "runs.sql").write_text(dumped())
+    (into / "runs.sql").write_text(dumped(POSTGRES))
+    if (code / "meshnode" / "detached").is_dir():
+        write_teams(into, code, environment)
     (into / "app.py").unlink()
     shutil.rmtree(into / "__pycache__", ignore_errors=True)
     for lock in into.rglob("lock"):
@@ -40,6 +42,20 @@ def main(release):
             database.execute("UPDATE life SET boot = 'another boot'")
 
 
+def write_teams(into, code, environment):
+    """Write the data of `team_store.py` twice: with its runs in SQLite, and in PostgreSQL."""
+    subprocess.run(["psql", "-qc", "CREATE DATABASE team", POSTGRES], check=True)
+    for name in ("app.py", "team_store.py"):  # so that stored tracebacks do not name this checkout
+        shutil.copy(HERE / name, code)
+    for backend, url in (("sqlite", "sqlite:///runs.db"), ("postgres", POSTGRES.replace("/postgres?", "/team?"))):
+        folder = into / f"team-{backend}"
+        folder.mkdir()
+        settings = {"MESHNODE_RUNS": url, "WRITING_STORE": "1"}
+        subprocess.run([sys.executable, code / "team_store.py"], env=environment | settings, check=True, cwd=folder)
+        if backend == "postgres":
+            (folder / "runs.sql").write_text(dumped(url))
+
+
 def record_surface(release):
     """Store the release's public API for test_surface.py."""
     environment = {**os.environ, "PYTHONPATH": str(code_of(release)), "MESHNODE_CONFIG_FILE": ""}
@@ -47,9 +63,9 @@ def record_surface(release):
     subprocess.run([sys.executable, HERE / "surface.py", path], env=environment, check=True)
 
 
-def dumped():
+def dumped(url):
     """Dump the PostgreSQL tables as SQL that is independent of server version and schema."""
-    dump = subprocess.run(["pg_dump", "--inserts", "--no-owner", POSTGRES], capture_output=True, check=True, text=True)
+    dump = subprocess.run(["pg_dump", "--inserts", "--no-owner", url], capture_output=True, check=True, text=True)
     lines = [
         line for line in dump.stdout.splitlines() if line and not re.match(r"--|\\|SET |SELECT .*set_config", line)
     ]
