@@ -12,11 +12,12 @@ import msgspec
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
 from meshnode.core.text.json_text import from_json
+from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.execution import Engine, execute
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
-from meshnode.detached.ownership import POLL_S, RunOwnership
+from meshnode.detached.ownership import POLL_S, Execute, RunOwnership
 from meshnode.detached.placement import Placement
 from meshnode.detached.submission import Submitter
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
@@ -69,28 +70,35 @@ class DetachedRuns:
 
     def __init__(self, mesh: Mesh, engine: Engine, voters: Callable[[], Collection[str]]) -> None:
         self._mesh = mesh
-        self._placement = Placement(mesh, voters)
-        self._submitter = Submitter(mesh, engine, self._placement)
+        self.placement = Placement(mesh, voters)
+        self.submitter = Submitter(mesh, engine, self.placement)
         self.store = LocalStore()
-        self.ownership = RunOwnership(mesh, self.store, self._placement, partial(execute, mesh, engine))
+        self._kinds: dict[str, tuple[Execute, type[RunHandle]]] = {}
+        for kind in (EVALUATION, OPTIMISATION):
+            self.register(kind, partial(execute, mesh, engine), RunHandle)
+        self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
+
+    def register(self, kind: str, executor: Execute, handle: type[RunHandle]) -> None:
+        """Add a kind of run, with the function that executes it and the class of its handles."""
+        self._kinds[kind] = executor, handle
 
     async def evaluate(self, program: str, examples: Examples, **options: Unpack[DetachedEvaluateOptions]) -> RunHandle:
         """Submit an evaluation, and return once it is durable.
 
         Raises InvalidInput, TooLarge, UnknownMethod, AppError, StorageError, Unreachable or NoLeader.
         """
-        return await self._submitted(await self._submitter.evaluate(program, examples, options))
+        return await self.submitted(await self.submitter.evaluate(program, examples, options), EVALUATION)
 
     async def optimize(self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]) -> RunHandle:
         """Submit an optimisation, as `evaluate` does."""
-        return await self._submitted(await self._submitter.optimize(program, examples, options))
+        return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMISATION)
 
     async def get(self, run: str) -> RunHandle:
         """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader."""
         records = await self._records()
         for record in records:
             if run and run in (record.run_id, record.spec.name, LAST):
-                return self._handle(record.run_id)
+                return self._handle(record.run_id, record.spec.kind)
         await self._mesh.state.synced()
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
         raise InvalidInput(
@@ -107,8 +115,9 @@ class DetachedRuns:
         await self.ownership.close()
         await self.store.close()
 
-    async def _submitted(self, run_id: str) -> RunHandle:
-        handle = self._handle(run_id)
+    async def submitted(self, run_id: str, kind: str) -> RunHandle:
+        """Have the owner start a run that `submitter` has just committed, and return its handle."""
+        handle = self._handle(run_id, kind)
         await handle._wake_owner()
         return handle
 
@@ -119,8 +128,16 @@ class DetachedRuns:
             raise freshness.error()
         return [record for record in self._mesh.state.machine.runs if record.status != "deleted"][::-1]
 
-    def _handle(self, run_id: str) -> RunHandle:
-        return RunHandle(self._mesh, self._placement, run_id)
+    def _handle(self, run_id: str, kind: str) -> RunHandle:
+        handle = self._kinds[kind][1] if kind in self._kinds else RunHandle
+        return handle(self._mesh, self.placement, run_id)
+
+    async def _execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
+        if record.spec.kind not in self._kinds:
+            raise InvalidInput(
+                f"{self._mesh.me.name} cannot execute a run of the kind {record.spec.kind!r}; upgrade it"
+            )
+        await self._kinds[record.spec.kind][0](record, writer, live)
 
 
 class RunHandle:
@@ -135,6 +152,11 @@ class RunHandle:
     def __repr__(self) -> str:
         return f"<detached run {self.id}>"
 
+    @property
+    def status(self) -> Status:
+        """The run's status, as far as this node knows it."""
+        return self._record().status
+
     async def progress(self) -> RunStatus:
         """Return the run's current status."""
         return await _status(self._mesh, self._record())
@@ -146,14 +168,9 @@ class RunHandle:
 
         Raises MeshTimeout, BudgetUsedUp, or MeshError if the run is paused, was cancelled or failed.
         """
-        try:
-            async with asyncio.timeout(timeout_s):
-                while (record := self._record()).status in ACTIVE:  # noqa: ASYNC110 - records have no change feed
-                    await asyncio.sleep(WAIT_S)
-        except TimeoutError:
-            raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
+        record = await self._wait_until_inactive(timeout_s)
         if record.status != "done":
-            raise _not_done(record)
+            raise not_done_error(record)
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
         if record.spec.kind == OPTIMISATION:
             return from_json(stored, OptimisationResult)
@@ -194,12 +211,21 @@ class RunHandle:
         if budget is not None:
             budget_limit(self.id, budget := float(budget))
         if retry_failed and self._record().spec.kind != EVALUATION:
-            raise InvalidInput("retry_failed does not apply to an optimisation; leave it out")
+            raise InvalidInput("retry_failed applies only to an evaluation; leave it out")
         await self._control("retry" if retry_failed else "resume", budget)
 
     async def delete(self) -> None:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
         await self._control("delete")
+
+    async def _wait_until_inactive(self, timeout_s: float | None) -> RunRecord:
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (record := self._record()).status in ACTIVE:  # noqa: ASYNC110 - records have no change feed
+                    await asyncio.sleep(WAIT_S)
+        except TimeoutError:
+            raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
+        return record
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
         await self._mesh.state.propose(ControlRun(self.id, action, budget))
@@ -247,7 +273,7 @@ async def _status(mesh: Mesh, record: RunRecord) -> RunStatus:
         kind=spec.kind,
         program=spec.program,
         metric=spec.metric,
-        status=record.status,
+        status="queued" if record.status == "running" and (live.details or {}).get("queued") else record.status,
         reason=reason if live.details is None else live.details.get("waiting") or "",
         owner=_name(mesh, record.owner),
         epoch=record.epoch,
@@ -267,7 +293,8 @@ def _name(mesh: Mesh, node: str) -> str:
     return next((one.name for one in mesh.members() if one.node_id == node), node[:8])
 
 
-def _not_done(record: RunRecord) -> MeshError:
+def not_done_error(record: RunRecord) -> MeshError:
+    """Return the error for waiting on a run that is inactive but not done."""
     run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
     if record.status == "failed":
         return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")

@@ -39,6 +39,7 @@ class CopyWriter:
 
     def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, claimed: RunRecord) -> None:
         self.store = store
+        self.is_handed_over = False
         self._mesh = mesh
         self._placement = placement
         self._run_id, self._epoch = claimed.run_id, claimed.epoch
@@ -90,7 +91,13 @@ class CopyWriter:
                 if self._mirror is not None and not self._mirror.is_synced:
                     await self._backfill(self._mirror)
         await self._mesh.state.propose(ClaimRun(self._run_id, self._epoch, successor))
+        self.is_handed_over = True
         self.close()
+
+    def check(self) -> None:
+        """Raise StorageError if this writer has failed or was closed."""
+        if self._failure is not None:
+            raise StorageError(self._failure)
 
     def close(self) -> None:
         """Reject further writes."""
@@ -121,8 +128,7 @@ class CopyWriter:
             mirror.is_synced = True
 
     async def _send(self, mirror: _Mirror | None, delta: Delta, timeout_s: float = WRITE_S) -> None:
-        if self._failure is not None:
-            raise StorageError(self._failure)
+        self.check()
         if mirror is None or mirror is not self._mirror:
             return
         message = WriteCopy(self._run_id, mirror.copy.store, fence_of(self._epoch, mirror.sequence), delta)

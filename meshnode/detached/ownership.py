@@ -182,7 +182,7 @@ class RunOwnership:
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
         assert isinstance(record, RunRecord)
-        writer = CopyWriter(self._mesh, self._store, self._placement, record)
+        writer = CopyWriter(self._mesh, self._store, self._placement.of(record), record)
         owned = self._owned[record.run_id] = _Owned(record.epoch, LiveProgress(record.done, record.score))
         must_back_off = False
         try:
@@ -191,7 +191,10 @@ class RunOwnership:
                 status, reason = await self._coordinate(record, writer, owned)
                 reason = readable(hide_in_text(reason))[:MAX_REASON]
                 done, score = owned.progress.done, owned.progress.score
-                await self._mesh.state.propose(ReportRun(record.run_id, record.epoch, status, reason, done, score))
+                if writer.is_handed_over:
+                    status, reason = "queued", ""
+                else:
+                    await self._mesh.state.propose(ReportRun(record.run_id, record.epoch, status, reason, done, score))
                 must_back_off = status == "queued" and bool(reason)
             else:
                 await writer.fence()
@@ -265,7 +268,7 @@ class RunOwnership:
         for copy in record.copies:
             if copy != Copy(store, me) and not await self._is_lost(copy):
                 return False
-        return await self._placement.second(Copy(store, me)) is not None
+        return await self._placement.of(record).second(Copy(store, me)) is not None
 
     async def _is_lost(self, copy: Copy) -> bool:
         if copy.node in self._away_since:

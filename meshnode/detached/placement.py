@@ -7,7 +7,7 @@ import copy
 from collections.abc import Callable, Collection, Mapping
 
 from consensus.machines.formats import SINCE
-from consensus.machines.runs import Copy, CreateRun
+from consensus.machines.runs import Copy, CreateRun, RunRecord
 from meshnode.detached.messages import IdentifyStore
 from meshnode.errors import MeshError
 from meshnode.evaluation.store.copies import StoreInfo
@@ -15,6 +15,7 @@ from meshnode.mesh import Member, Mesh
 from meshnode.state.replication.steadiness import STEADY, rank
 
 FORMAT = SINCE[CreateRun]
+JOB = "job"  # the kind of run that brings its own code
 IDENTIFY_S = 10.0  # the first request loads the database library
 COOLDOWN_S = 10.0
 
@@ -37,6 +38,10 @@ class Placement:
         narrowed = copy.copy(self)  # shares the caches
         narrowed._code_tags = tags
         return narrowed
+
+    def of(self, record: RunRecord) -> Placement:
+        """Return the placement for further copies of a run."""
+        return self.for_code({}) if record.spec.kind == JOB else self
 
     def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
         """Return the nodes that can hold a copy, best first.

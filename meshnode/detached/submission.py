@@ -89,18 +89,20 @@ class Submitter:
         deltas: AsyncIterator[Delta],
         *,
         total: Callable[[], int] | None = None,
+        placement: Placement | None = None,
     ) -> None:
         """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
 
         The stored run is marked as detached, and gets the name and submitter of `spec`.
         total: called after the upload, for a run whose `spec.total` is unknown until then.
+        placement: for a run that only some hosts can execute.
 
         Raises InvalidInput, StorageError, Unreachable, NoLeader, OutcomeUnknown, and what `deltas` raises.
         """
         await self._check_format()
         marks = {"detached": True, MESH: self._engine.mesh_id, "by": spec.by} | ({NAME: spec.name} if spec.name else {})
         run = replace(run, settings=run.settings | storable(marks))
-        copies = await self._choose_copies()
+        copies = await self._choose_copies(placement or self._placement)
         is_proposed = False
         try:
             await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
@@ -173,16 +175,16 @@ class Submitter:
             async with asyncio.timeout(BUILD_S):
                 await BuildOnly(self._mesh, program, [{}], settings).run()
 
-    async def _choose_copies(self) -> tuple[Copy, ...]:
+    async def _choose_copies(self, placement: Placement) -> tuple[Copy, ...]:
         failure: MeshError = Unreachable("no node can store the run; run `meshnode start`")
-        for member in self._placement.candidates():
+        for member in placement.candidates():
             try:
-                info = await self._placement.store_of(member)
+                info = await placement.store_of(member)
             except MeshError as error:
                 failure = error
                 continue
             first = Copy(info.id, member.node_id)
-            second = None if info.is_server else await self._placement.second(first)
+            second = None if info.is_server else await placement.second(first)
             return (first,) if second is None else (first, second)
         raise failure
 
