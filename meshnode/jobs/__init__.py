@@ -1,1 +1,13 @@
-"""Jobs: detached runs that execute a user's own script or command."""
+"""Jobs: detached runs that execute a user's own script or command.
+
+    api           submission and handles            request      the command, its folder and options
+    host          queues and moves claimed jobs     execution    one attempt, from checkout to results
+    process       the node's side of a command      supervisor   the process that limits and ends it
+    parts         the stored form of a job          reader       reads it from any copy
+    log           the bounded, redacted output      files        result files
+    job_secrets   encryption at rest                attempt      the interface of the recording gateway
+    slots         a host's queue                    workspace    an attempt's folders and variables
+    startup       code that runs inside the job
+
+Ownership, fencing and copies are those of `meshnode.detached`. A job's rows are its recorded model responses.
+"""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -22,6 +23,7 @@ from meshnode.core.tracing import SpanRecorder
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.execution import Engine
 from meshnode.errors import MeshError
+from meshnode.jobs.api import Jobs
 from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
 from meshnode.models.cache.service import LmCache
@@ -37,6 +39,7 @@ from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
+from meshnode.node.job_site import job_site
 from meshnode.node.listeners import BoundSockets, bind, record_of
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.membership_log import MembershipLog
@@ -44,6 +47,7 @@ from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
 from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.server.gateway.replay.attempt_gateway import open_attempt_gateway
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.state.replication.service import Replication
 from meshnode.state.sessions import Sessions
@@ -121,6 +125,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             serve=self.dispatch.serve_user,
             spans=self.spans,
         )
+        detached = DetachedRuns(self.mesh, self.engine, lambda: replication.status().voters)
         parts = NodeComponents(
             config=config,
             channels=bound.channels,
@@ -137,7 +142,8 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             variables=Variables(backend.state, declared, self.name),
             sessions=Sessions(backend.state, declared, node_id, self.name),
             demos=demos,
-            detached=DetachedRuns(self.mesh, self.engine, lambda: replication.status().voters),
+            detached=detached,
+            jobs=self._jobs(detached, models, secured),
             lm_cache=lm_cache,
             models=models,
             ecosystems=ecosystems,
@@ -245,6 +251,11 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         self.stack.push_async_callback(models.aclose)
         await models.reload()
         return models
+
+    def _jobs(self, detached: DetachedRuns, models: Models, secured: MeshSecurity | None) -> Jobs:
+        config, open_gateway = self.config, partial(open_attempt_gateway, models, self.mesh)
+        site = partial(job_site, config, self.mesh, secured, open_gateway)
+        return Jobs(self.mesh, detached, site, slots=0 if config.accept_apps is None else config.job_slots)
 
     async def _worker_socket(self, models: Models, cache: LmCache | None) -> Mapping[str, str]:
         """Open the worker socket, and return the environment variables that workers need to connect."""

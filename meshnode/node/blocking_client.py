@@ -26,6 +26,7 @@ from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.store.remote import RemoteRuns
 from meshnode.evaluation.store.runs import LAST, Run
 from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
+from meshnode.jobs.blocking_api import BlockingJobs
 from meshnode.mesh import Member
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
@@ -120,6 +121,11 @@ class BlockingMesh:
     def detached(self) -> BlockingDetachedRuns:
         """Runs that outlive this process: `mesh.detached.evaluate("qa", examples).wait()`."""
         return BlockingDetachedRuns(self._run, self._node.detached)
+
+    @property
+    def jobs(self) -> BlockingJobs:
+        """Scripts that run in the mesh: `mesh.jobs.submit("tune.py", budget_usd=20).wait()`."""
+        return BlockingJobs(self._run, self._node.jobs)
 
     @property
     def programs(self) -> BlockingPrograms:

@@ -17,6 +17,7 @@ from meshnode.core.node_identity import begin_founding, end_founding, is_foundin
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.detached.api import DetachedRuns
 from meshnode.errors import ConfigError
+from meshnode.jobs.api import Jobs
 from meshnode.models.service import Models
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
@@ -62,6 +63,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     sessions: Sessions
     demos: Demos
     detached: DetachedRuns
+    jobs: Jobs
     lm_cache: LmCache | None  # None: this node holds no cache shard
     models: Models
     ecosystems: Ecosystems
@@ -105,6 +107,8 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         self.supervisor.start("own models", self.models.run_advertiser)
         self.supervisor.start("spend replication", self.models.replicate_spend)
         if config.role == "node":
+            await asyncio.to_thread(self.jobs.remove_leftovers)
+            self.supervisor.start("secrets of jobs", self.jobs.maintain)
             self.supervisor.start("detached runs", self.detached.ownership.watch_records)
             self.supervisor.start("copies of runs", self.detached.ownership.sweep_copies)
         if config.discover_models:

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.detached.api import DetachedRuns
     from meshnode.evaluation.results import EvaluationResult
+    from meshnode.jobs.api import Jobs
     from meshnode.models.service import Models
     from meshnode.optimisation.demos import Demos
     from meshnode.optimisation.results import OptimisationResult
@@ -354,6 +355,11 @@ class Node:
     def detached(self) -> DetachedRuns:
         """Runs that outlive their client and coordinator: `run = await node.detached.evaluate("qa", examples)`."""
         return self._running().detached
+
+    @property
+    def jobs(self) -> Jobs:
+        """Scripts that run in the mesh: `job = await node.jobs.submit("tune.py", budget_usd=20)`."""
+        return self._running().jobs
 
     @property
     def models(self) -> Models:

@@ -68,7 +68,8 @@ class Config(BaseSettings):
     model_key_file: a file with the API key of this node's model gateway. None: a persistent per-user key.
     model_origins: browser origins that may call the gateway, such as http://localhost:3000.
     variables_url: the state backend for variables and sessions; must match on all nodes. None: the mesh itself.
-    accept_apps: the directory for apps deployed with `meshnode app push`. None: pushed apps are rejected.
+    accept_apps: the directory for jobs, and for apps deployed with `meshnode app push`. None: both are rejected.
+    job_slots: how many jobs run here concurrently. job_disk: the most that one of them may write.
     data_dir: the directory for identity and state. None: nothing is persisted, and each start is a new node.
     key_file: the mesh key (`meshnode keygen`). None: only a loopback address may be bound.
     certificate_file: this node's certificate, if the mesh requires one. None: identity.cert in data_dir.
@@ -96,6 +97,8 @@ class Config(BaseSettings):
     tags: Annotated[dict[str, str], NoDecode] = {}
     app: str | None = None
     accept_apps: Path | None = None
+    job_slots: int = Field(4, ge=1, le=256)
+    job_disk: ByteSize = Field(ByteSize(20 << 30), ge=1 << 20)
     workers: int = Field(1, ge=0, le=256)
     worker_threads: int = Field(8, ge=1, le=256)
     worker_memory_mb: int | None = Field(None, ge=16)

@@ -1,0 +1,254 @@
+"""The asyncio API for jobs: `node.jobs` and its handles."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Unpack
+
+import msgspec
+
+from consensus.machines.runs import ACTIVE, Copy, RunRecord, RunSpec
+from meshnode.cluster.security.keyfile import KeyFile, make_key
+from meshnode.cluster.security.keyring import KeyRing
+from meshnode.core.audit import audit
+from meshnode.detached.api import DetachedRuns, RunHandle, not_done_error
+from meshnode.detached.chunks import chunk_parts, read_in_thread
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.local_store import LocalStore
+from meshnode.detached.messages import LiveProgress
+from meshnode.detached.placement import can_run_code
+from meshnode.errors import InvalidInput, MeshError, StorageError, Unreachable
+from meshnode.evaluation.budget import within_budget
+from meshnode.evaluation.journal import user_at_host
+from meshnode.evaluation.store.copies import Delta, fence_of
+from meshnode.evaluation.store.runs import NAME, Run, new_run, resolve_run
+from meshnode.jobs import parts
+from meshnode.jobs.execution import Execution, Site
+from meshnode.jobs.files import save_files
+from meshnode.jobs.host import JobHost, no_host
+from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
+from meshnode.jobs.parts import KIND, JobSpec, JobState, json_part
+from meshnode.jobs.reader import JobReader, JobResult
+from meshnode.jobs.request import JobOptions, JobRequest, Package, package
+from meshnode.jobs.reuse import reused_rows
+from meshnode.jobs.workspace import remove_leftovers
+from meshnode.mesh import Mesh
+from meshnode.workers.deploy.project import project_chunks
+
+FOLLOW_S = 0.1
+
+
+class JobHandle(RunHandle):
+    """A handle to one job. Dropping it does not affect the job."""
+
+    @property
+    def stored(self) -> JobReader:
+        """The job's specification, state, log and files."""
+        return JobReader(self.id, self._read)
+
+    async def wait(self, timeout_s: float | None = None, *, keep_results: bool = True) -> JobResult:  # type: ignore[override] # each kind of run has its own result
+        """Wait for the job to end, and return its exit code and files, also if its command has failed.
+
+        Raises MeshTimeout, BudgetUsedUp, or MeshError if the job is paused or cancelled, or its command never ended.
+        """
+        del keep_results
+        record = await self._wait_until_inactive(timeout_s)
+        if record.status in ("done", "failed") and (result := await self.stored.result()).exit_code is not None:
+            return result
+        raise not_done_error(record)
+
+    async def logs(self, *, follow: bool = False) -> AsyncIterator[str]:
+        """Yield the job's output in pieces. follow: continue until the job is no longer queued or running."""
+        async for text in follow_log(self.stored, lambda: follow and self.status in ACTIVE):
+            yield text
+
+    async def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
+        """Write the job's new and changed files into a folder, without overwriting any. Returns where each one is."""
+        return await download(self.stored, Path(folder))
+
+
+class Jobs:
+    """Scripts and commands that run in the mesh, and restart from their recorded model responses."""
+
+    def __init__(self, mesh: Mesh, detached: DetachedRuns, site: Callable[[], Site], *, slots: int) -> None:
+        """site: returns this node's resources for running a job. slots: 0 unless the node accepts apps."""
+        self._mesh = mesh
+        self._detached = detached
+        self._site = site
+        self._accepts = slots > 0
+        detached.register(KIND, JobHost(mesh, detached.placement.for_code({}), site, slots).execute, JobHandle)
+
+    async def submit(
+        self,
+        command: str | Sequence[str],
+        *,
+        folder: str | os.PathLike[str] | None = None,
+        **options: Unpack[JobOptions],
+    ) -> JobHandle:
+        """Submit a script, or a command with its arguments, and return once its files are durable in the mesh.
+
+        folder: the one to ship; by default the current one. Raises InvalidInput, TooLarge, Unreachable, StorageError
+        or NoLeader.
+        """
+        words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
+        root = None if folder is None else Path(folder)
+        packed = await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
+        return await self.submit_stream(packed.request, _content(packed))
+
+    async def submit_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> JobHandle:
+        """Submit a job whose files arrive as a stream: their contents, concatenated in the order of the project."""
+        request.check()
+        placement, keys = self._detached.placement.for_code(request.tags), self._site().keys
+        if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
+            raise Unreachable(f"{no_host(request.tags)}, or add --here")
+        run, reused = await self._new_run(request)
+        spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
+        deltas = _deltas(run, request, content, reused, keys)
+        await self._detached.submitter.commit(run, spec, request.budget_usd, deltas, placement=placement)
+        audit("job.submit", target=run.run_id, by=spec.by)
+        return _as_job(await self._detached.submitted(run.run_id, KIND))
+
+    async def get(self, run: str) -> JobHandle:
+        """Return the handle for a job's id, for the newest run with a name, or for "last". Raises InvalidInput."""
+        return _as_job(await self._detached.get(run))
+
+    async def run_here(self, packed: Package, on_output: Callable[[str], None]) -> tuple[JobReader, MeshError | None]:
+        """Run a job in this process's own run store and on this machine, and return it with the error that ended it."""
+        store, keys = self._detached.store, KeyRing(KeyFile((make_key(),)))  # its secrets die with this process
+        run, reused = await self._new_run(packed.request)
+        async for delta in _deltas(run, packed.request, _content(packed), reused, keys):
+            await store.write(run.run_id, fence_of(0), msgspec.structs.replace(delta, run=run, creates=True))
+        me = self._mesh.me.node_id
+        record = RunRecord(run.run_id, RunSpec(KIND, "", "", 0), (Copy((await store.identify()).id, me),), me, epoch=1)
+        writer, job = (
+            CopyWriter(self._mesh, store, self._detached.placement, record),
+            JobReader.in_store(store, run.run_id),
+        )
+
+        async def attempt() -> MeshError | None:
+            try:
+                async with within_budget(self._mesh, run.run_id, packed.request.budget_usd):
+                    await Execution(replace(self._site(), keys=keys), run.run_id, writer, LiveProgress()).run()
+            except MeshError as error:
+                return error
+            finally:
+                await erase_secrets(store, run.run_id)
+            return None
+
+        running = asyncio.create_task(attempt())
+        try:
+            async for text in follow_log(job, lambda: not running.done()):
+                on_output(text)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+        return job, running.result()
+
+    async def maintain(self) -> None:
+        """Remove what ended jobs have left on this node, until cancelled."""
+        await erase_secrets_of_ended_jobs(self._mesh, self._detached.store)
+
+    def remove_leftovers(self) -> None:
+        """Delete the folders of the jobs that this node was running when it was killed. Blocks."""
+        if self._accepts:
+            remove_leftovers(self._site().folder)
+
+    async def _new_run(self, request: JobRequest) -> tuple[Run, JobReader | None]:
+        reused = None if request.reuse is None else await self._find(request.reuse)
+        given = {NAME: request.name, "notify": request.notify, "reuse": reused and reused.run_id}
+        settings = {"by": request.by or user_at_host(), "project": request.project.digest}
+        return new_run(
+            request.title, KIND, settings | {key: value for key, value in given.items() if value}, ""
+        ), reused
+
+    async def _find(self, name: str) -> JobReader:
+        """Return a job of the mesh, or else one that ran on this machine."""
+        try:
+            return (await self.get(name)).stored
+        except InvalidInput:
+            return await find_in_store(self._detached.store, name)
+
+
+async def find_in_store(store: LocalStore, name: str) -> JobReader:
+    """Return a job in this machine's run store, by id or name. Raises InvalidInput."""
+    run = await store.call(lambda copies: resolve_run(copies, name))
+    if run.kind != KIND:
+        raise InvalidInput(f"run {run.run_id} is an {run.kind}, not a job; see `meshnode runs show {run.run_id}`")
+    return JobReader.in_store(store, run.run_id)
+
+
+async def follow_log(job: JobReader, is_active: Callable[[], bool]) -> AsyncIterator[str]:
+    """Yield a job's output until it has all been read and the job is not active."""
+    offset = 0
+    while True:
+        may_grow = is_active()
+        try:
+            piece = await job.log(offset)
+        except (Unreachable, StorageError):
+            if not may_grow:
+                raise
+        else:
+            if piece.text:
+                yield piece.text
+            if piece.next > offset:
+                offset = piece.next
+                continue
+        if not may_grow:
+            return
+        await asyncio.sleep(FOLLOW_S)
+
+
+async def download(job: JobReader, folder: Path) -> dict[str, Path]:
+    """Write a job's result files into a folder; see `save_files`."""
+    loop, content = asyncio.get_running_loop(), job.result_contents()
+
+    async def next_chunk() -> bytes:
+        return await anext(content, b"")
+
+    chunks = iter(lambda: asyncio.run_coroutine_threadsafe(next_chunk(), loop).result(), b"")
+    return await asyncio.to_thread(save_files, (await job.result()).files, chunks, folder, job.run_id)
+
+
+def _as_job(handle: RunHandle) -> JobHandle:
+    if not isinstance(handle, JobHandle):
+        raise InvalidInput(f"run {handle.id} is not a job; see `meshnode runs status {handle.id}`")
+    return handle
+
+
+def _content(packed: Package) -> AsyncIterator[bytes]:
+    return read_in_thread(project_chunks(packed.folder, packed.request.project))
+
+
+async def _deltas(
+    run: Run, request: JobRequest, content: AsyncIterable[bytes], reused: JobReader | None, keys: KeyRing
+) -> AsyncIterator[Delta]:
+    """Yield the writes that store a new job."""
+    spec = JobSpec(
+        command=request.command,
+        script=request.script,
+        seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed,
+        env=request.env,
+        secrets=sorted(request.secrets),
+        tags=request.tags,
+        timeout_s=request.timeout_s,
+        restart=request.restart,
+    )
+    described = {parts.SPEC: spec, parts.STATE: JobState(), parts.PROJECT: request.project}
+    yield Delta(parts=[json_part(number, value) for number, value in described.items()])
+    missing = request.project.size
+    async for part in chunk_parts(parts.PROJECT_CHUNKS, content):
+        if (missing := missing - len(part.data)) < 0:
+            break
+        yield Delta(parts=[part])
+    if missing:
+        raise InvalidInput("the job's files do not have the sizes that its project lists; submit it again")
+    if reused is not None:
+        async for rows in reused.responses():
+            yield Delta(rows=reused_rows(rows))
+    if request.secrets:  # last, so that an interrupted upload leaves none behind
+        yield Delta(parts=[seal(keys, run.run_id, request.secrets)])

@@ -1,0 +1,59 @@
+"""Thread-safe blocking wrappers of `meshnode.jobs.api`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Unpack
+
+from meshnode.detached.blocking_api import BlockingRunHandle
+from meshnode.jobs.api import JobHandle, Jobs
+from meshnode.jobs.reader import JobResult
+from meshnode.jobs.request import JobOptions
+from meshnode.state.blocking_api import Runner
+
+
+class BlockingJobs:
+    """Scripts and commands that run in the mesh; see `Jobs`."""
+
+    def __init__(self, run: Runner, jobs: Jobs) -> None:
+        self._run = run
+        self._jobs = jobs
+
+    def submit(
+        self,
+        command: str | Sequence[str],
+        *,
+        folder: str | os.PathLike[str] | None = None,
+        **options: Unpack[JobOptions],
+    ) -> BlockingJobHandle:
+        """Submit a script, or a command with its arguments, and return once its files are durable in the mesh."""
+        return BlockingJobHandle(self._run, self._run(self._jobs.submit(command, folder=folder, **options)))
+
+    def get(self, run: str) -> BlockingJobHandle:
+        """Return the handle for an id, a name or "last"."""
+        return BlockingJobHandle(self._run, self._run(self._jobs.get(run)))
+
+
+class BlockingJobHandle(BlockingRunHandle):
+    """One job; see `JobHandle`."""
+
+    _handle: JobHandle
+
+    def wait(self, timeout_s: float | None = None, *, keep_results: bool = True) -> JobResult:  # type: ignore[override] # each kind of run has its own result
+        """Wait for the job to end, and return its exit code and files, also if its command has failed."""
+        return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
+
+    def logs(self, *, follow: bool = False) -> Iterator[str]:
+        """Yield the job's output in pieces. follow: continue until the job is no longer queued or running."""
+        pieces = self._handle.logs(follow=follow)
+
+        async def next_piece() -> str:
+            return await anext(pieces, "")
+
+        return iter(lambda: self._run(next_piece()), "")
+
+    def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
+        """Write the job's new and changed files into a folder, without overwriting any. Returns where each one is."""
+        return self._run(self._handle.download(folder))

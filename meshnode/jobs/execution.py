@@ -1,0 +1,287 @@
+"""One attempt at a job:
+
+    check out the files -> build the environment -> open the gateway -> run the command -> store the changed files
+
+The output and the state are stored throughout. A write that fails means that the attempt is fenced, which ends it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from meshnode.cluster.security.keyring import KeyRing
+from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.text.redaction import secrets_of
+from meshnode.detached.chunks import chunk_parts, read_in_thread
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.messages import LiveProgress
+from meshnode.errors import AppError, InvalidInput, MeshError, StorageError, TooLarge
+from meshnode.evaluation.store.copies import Delta
+from meshnode.evaluation.store.run_owner import run_by_us
+from meshnode.evaluation.store.runs import State
+from meshnode.jobs import files, parts
+from meshnode.jobs.attempt import Attempt, AttemptGateway, OpenGateway, ReplayReport
+from meshnode.jobs.job_secrets import unseal
+from meshnode.jobs.log import PAGE_BYTES, JobLog
+from meshnode.jobs.parts import JobSpec, JobState, json_part
+from meshnode.jobs.process import Ending, Launch, run_command
+from meshnode.jobs.reader import JobReader
+from meshnode.jobs.workspace import STARTUP, Workspace
+from meshnode.workers.deploy.notebooks import NOTEBOOK_PACKAGES, notebook_command
+from meshnode.workers.deploy.overlay import Environment
+from meshnode.workers.deploy.project import Project, project_chunks
+from meshnode.workers.deploy.project_cache import ProjectCache
+
+FLUSH_S = 0.1
+HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
+
+
+@dataclass(frozen=True, kw_only=True)
+class Site:
+    """The resources with which a host runs jobs.
+
+    folder: holds the workspaces. max_bytes: bounds each of them. mesh_variables: let a job join the host's mesh.
+    known_secrets: those of its configuration, which are never shipped.
+    """
+
+    name: str
+    folder: Path
+    max_bytes: int
+    cache: ProjectCache
+    keys: KeyRing | None
+    open_gateway: OpenGateway
+    mesh_variables: Callable[[], Mapping[str, str]]
+    known_secrets: Callable[[], ConfiguredSecrets]
+
+
+class Execution:
+    """Runs one attempt, and writes its log, state and results."""
+
+    _spec: JobSpec
+    _state: JobState
+    _log: JobLog
+
+    def __init__(self, site: Site, run_id: str, writer: CopyWriter, live: LiveProgress) -> None:
+        self._site = site
+        self._run_id = run_id
+        self._writer = writer
+        self._live = live
+        self._job = JobReader.in_store(writer.store, run_id)
+        self._workspace = Workspace(site.folder / run_id)
+        self._gateway: AttemptGateway | None = None
+        self._activity = "preparing its files and packages"
+        self._is_over = asyncio.Event()
+        self._counted_at = time.monotonic()
+
+    async def run(self, *, is_stopped_by_user: Callable[[], bool] = lambda: False) -> None:
+        """Return if the command succeeds.
+
+        Raises AppError if it or its installation fails, and otherwise whatever interrupted the attempt.
+        """
+        await self._begin()
+        work, flushing = asyncio.create_task(self._work()), asyncio.create_task(self._flush_until_over())
+        outcome: State = "stopped"
+        try:
+            try:
+                await asyncio.wait([work, flushing], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                work.cancel()
+                await asyncio.gather(work, return_exceptions=True)
+            if flushing.done():
+                flushing.result()
+            work.result()
+            outcome = "done"
+        except MeshError as error:
+            is_final = type(error) is MeshError or isinstance(error, AppError | InvalidInput | TooLarge)
+            if not is_final and not (self._spec.restart == "never" and self._state.is_running):
+                self._log.add_note(f"stopped: {error}")
+                raise
+            outcome, self._state.reason = "failed", self._log.redaction.text(str(error))
+            raise AppError(self._state.reason) from None
+        finally:
+            self._state.is_running &= outcome not in ("done", "failed") and not is_stopped_by_user()
+            self._is_over.set()
+            await self._end(outcome, flushing)
+
+    async def _begin(self) -> None:
+        self._spec, before = await self._job.spec(), await self._job.state()
+        self._log = JobLog(before.log_bytes, await self._job.log_page(before.log_bytes // PAGE_BYTES) or b"")
+        self._state = JobState(
+            attempts=before.attempts + 1, host=self._site.name, seconds=before.seconds, log_bytes=before.log_bytes
+        )
+        if before.is_running and self._spec.restart == "never":
+            self._state = before
+        elif before.attempts:
+            self._log.add_note(f"attempt {self._state.attempts} starts on {self._site.name}")
+        await self._store(await self._run_record("running"))
+
+    async def _work(self) -> None:
+        spec, site = self._spec, self._site
+        if self._state.is_running:
+            raise AppError(
+                f"its attempt on {self._state.host} was interrupted, and --restart never forbids another; "
+                f"check its side effects before you repeat it"
+            )
+        secrets = unseal(site.keys, self._run_id, await self._job.part(parts.SECRETS)) if spec.secrets else {}
+        self._log.hide(secrets.values())
+        project = await self._job.project()
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(asyncio.to_thread, self._workspace.remove)
+            environment = await self._prepare(project, stack)
+            stack.push_async_callback(self._store_files, project)
+            attempt = Attempt(
+                run_id=self._run_id,
+                number=self._state.attempts,
+                user="",
+                seed=spec.seed,
+                secrets=secrets,
+                store=self._writer.store,
+                writer=self._writer,
+            )
+            gateway = self._gateway = await stack.enter_async_context(site.open_gateway(attempt))
+            self._log.hide(secrets_of(gateway.environment))
+            self._activity, self._state.is_running = "", True
+            await self._store()  # before the first side effect
+            ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+        self._state.exit_code = ending.code
+        if ending.reason:
+            raise AppError(ending.reason)
+
+    async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
+        cache, folder, script = self._site.cache, self._workspace.project, self._spec.script
+        try:
+            await asyncio.to_thread(self._workspace.create)
+        except OSError as error:
+            raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
+        if project.files:
+            await cache.checkout(project, lambda: self._job.project_content(project), folder)
+        extra = NOTEBOOK_PACKAGES if _is_notebook(script) else ()
+        building = cache.environment(folder, script, on_output=self._log.add_output, extra=extra)
+        return await stack.enter_async_context(building)
+
+    def _launch(self, environment: Environment, secrets: Mapping[str, str], gateway: AttemptGateway) -> Launch:
+        spec, workspace = self._spec, self._workspace
+        variables = {
+            **workspace.variables(self._run_id, spec.seed),
+            **self._site.mesh_variables(),
+            **environment.variables,
+            **spec.env,
+            **secrets,
+            **gateway.environment,
+        }
+        paths = (str(STARTUP), spec.env.get("PYTHONPATH"), environment.variables.get("PYTHONPATH"))
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        command = spec.command
+        if spec.script is not None:
+            command = (
+                notebook_command(environment, spec.script)
+                if _is_notebook(spec.script)
+                else [environment.python, *command]
+            )
+        return Launch(
+            command=command,
+            folder=workspace.project,
+            environment=variables,
+            writable=[workspace.root, workspace.temporary],
+            max_bytes=self._site.max_bytes,
+            timeout_s=spec.timeout_s,
+        )
+
+    async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:
+        command, interruption = (
+            asyncio.create_task(run_command(launch, self._log)),
+            asyncio.create_task(gateway.interrupted()),
+        )
+        try:
+            await asyncio.wait([command, interruption], return_when=asyncio.FIRST_COMPLETED)
+            if interruption.done():
+                raise interruption.result()
+            return command.result()
+        finally:
+            command.cancel()
+            interruption.cancel()
+            await asyncio.wait([command, interruption])
+
+    async def _store_files(self, submitted: Project) -> None:
+        self._activity, folder = "storing its results", self._workspace.project
+        changed, left_out = await asyncio.to_thread(files.changed_files, folder, submitted)
+        if left_out:
+            limits = f"{files.MAX_FILES:,} readable files and {files.MAX_BYTES >> 20} MiB"
+            self._log.add_note(f"warning: {left_out:,} files are not among the results, which are limited to {limits}")
+        await self._writer.write(Delta(parts=[json_part(parts.FILES, Project([]))]))  # while the chunks are replaced
+        async for part in chunk_parts(parts.FILE_CHUNKS, read_in_thread(project_chunks(folder, changed))):
+            await self._writer.write(Delta(parts=[part]))
+        await self._writer.write(Delta(parts=[json_part(parts.FILES, changed)]))
+
+    async def _flush_until_over(self) -> None:
+        stored_at = time.monotonic()
+        while not self._is_over.is_set():
+            self._update_progress()
+            pages = self._log.take_parts()
+            if pages or time.monotonic() - stored_at > HEARTBEAT_S:
+                await self._store(Delta(parts=pages))
+                stored_at = time.monotonic()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_over.wait(), FLUSH_S)
+
+    def _update_progress(self) -> None:
+        now, state, gateway = time.monotonic(), self._state, self._gateway
+        state.seconds, self._counted_at = state.seconds + now - self._counted_at, now
+        if gateway is not None:
+            if gateway.report.has_diverged and not state.replay.has_diverged:
+                self._log.add_note(_DIVERGED)
+            state.replay = replace(gateway.report)
+            self._live.done = state.replay.recorded + state.replay.requested
+        self._live.details = {
+            "waiting": self._activity or (gateway and gateway.waiting),
+            "attempt": state.attempts,
+            "replay": msgspec.to_builtins(state.replay),
+        }
+
+    async def _end(self, outcome: State, flushing: asyncio.Task[None]) -> None:
+        """Store the rest of the log and the final state. An attempt that was stopped may no longer be allowed to."""
+        try:
+            await flushing
+            self._update_progress()
+            if self._state.replay.recorded:
+                self._log.add_note(describe_replay(self._state.replay))
+            while pages := self._log.take_parts(is_final=True):
+                await self._store(Delta(parts=pages))
+            await self._store(await self._run_record(outcome))
+        except StorageError:
+            if outcome != "stopped":
+                raise
+
+    async def _run_record(self, outcome: State) -> Delta:
+        run = await self._writer.store.call(lambda store: store.load_run(self._run_id))
+        summary = {"exit_code": self._state.exit_code, "seconds": self._state.seconds, "responses": self._live.done}
+        return Delta(replace(run, state=outcome, summary=run_by_us() if outcome == "running" else summary))
+
+    async def _store(self, delta: Delta | None = None) -> None:
+        """Write a delta together with the current state."""
+        delta, self._state.log_bytes = delta or Delta(), self._log.size
+        await self._writer.write(replace(delta, parts=[*delta.parts, json_part(parts.STATE, self._state)]))
+
+
+_DIVERGED = (
+    "warning: the script sends other requests than before, so it pays for them again; "
+    "keep the time, unseeded random values and external data out of its prompts"
+)
+
+
+def describe_replay(report: ReplayReport) -> str:
+    """Return one line on how much an attempt replayed."""
+    return f"replayed {report.replayed:,} of {report.recorded:,} recorded responses, and requested {report.requested:,}"
+
+
+def _is_notebook(script: str | None) -> bool:
+    return script is not None and script.endswith(".ipynb")

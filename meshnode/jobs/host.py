@@ -1,0 +1,101 @@
+"""Executes the jobs that this node has claimed: here if there is room, or else on another host that has room."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, ClassVar
+
+import structlog
+
+from consensus.machines.runs import ACTIVE, Copy, RunRecord
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.messages import LiveProgress, PollOwner
+from meshnode.detached.placement import Placement, can_run_code
+from meshnode.errors import MeshError, Unreachable
+from meshnode.jobs.execution import Execution, Site
+from meshnode.jobs.reader import JobReader
+from meshnode.jobs.slots import JobSlots
+from meshnode.mesh import Member, Mesh, Request
+
+log = structlog.get_logger("meshnode.jobs")
+
+POLL_S = 0.5
+REQUEST_S = 2.0
+
+
+class ReserveJobSlot(Request[bool], array_like=True, frozen=True):
+    """Requests a slot for a job; see `JobSlots.reserve`."""
+
+    command: ClassVar[str] = "mesh.jobs.reserve"
+    reply: ClassVar[Any] = bool
+
+    run_id: str
+    created_ms: int
+
+
+class JobHost:
+    """The executor of jobs. slots: 0 if this node accepts no apps; it then only passes jobs on."""
+
+    def __init__(self, mesh: Mesh, placement: Placement, site: Callable[[], Site], slots: int) -> None:
+        self._mesh = mesh
+        self._placement = placement
+        self._site = site
+        self._slots = JobSlots(slots)
+        self._clock = asyncio.get_running_loop().time
+        mesh.serve(ReserveJobSlot, lambda wish, _: self._slots.reserve(wish.run_id, wish.created_ms, self._clock()))
+
+    async def execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
+        """Wait for a slot, and run one attempt in it."""
+        job = JobReader.in_store(writer.store, record.run_id)
+        await self._wait_for_slot(record, (await job.spec()).tags, writer, live)
+        self._slots.occupy(record.run_id)
+        try:
+            execution = Execution(self._site(), record.run_id, writer, live)
+            await execution.run(is_stopped_by_user=lambda: self._is_inactive(record.run_id))
+        finally:
+            self._slots.release(record.run_id)
+
+    def _is_inactive(self, run_id: str) -> bool:
+        record = self._mesh.state.machine.runs.get(run_id)
+        return record is None or record.status not in ACTIVE
+
+    async def _wait_for_slot(
+        self, record: RunRecord, tags: dict[str, str], writer: CopyWriter, live: LiveProgress
+    ) -> None:
+        """Return once this node has a slot for the job. Raises Unreachable after handing it to another host."""
+        me, wish = self._mesh.me.node_id, ReserveJobSlot(record.run_id, record.spec.created_ms)
+        while True:
+            hosts = [one for one in self._placement.candidates() if can_run_code(one, tags)]
+            reason = (
+                f"all job slots are taken on {', '.join(one.name for one in hosts[:5])}" if hosts else no_host(tags)
+            )
+            for host in sorted(hosts, key=lambda one: one.node_id != me):  # staying here saves copying the files
+                try:
+                    if not await self._mesh.request(host.node_id, wish, timeout_s=REQUEST_S):
+                        continue
+                    if host.node_id == me:
+                        return
+                    live.details = {"queued": True, "waiting": f"moving to {host.name}"}
+                    await self._move(record.run_id, host, writer)
+                except MeshError as error:
+                    reason = f"cannot move to {host.name}: {error}"
+                else:
+                    raise Unreachable(f"the job has moved to {host.name}")
+            live.details = {"queued": True, "waiting": reason}
+            writer.check()
+            await asyncio.sleep(POLL_S)
+
+    async def _move(self, run_id: str, host: Member, writer: CopyWriter) -> None:
+        await writer.hand_over(Copy((await self._placement.store_of(host)).id, host.node_id))
+        log.info("moved a job to a host with room", run=run_id, host=host.name)
+        with suppress(MeshError):  # best effort: the new owner also checks periodically
+            await self._mesh.request(host.node_id, PollOwner(run_id, wake=True), timeout_s=REQUEST_S)
+
+
+def no_host(tags: dict[str, str]) -> str:
+    """Return the message for a mesh in which no host can run a job with these tags."""
+    flags = "".join(f" --tag {name}={value}" for name, value in tags.items())
+    which = "no host with these tags" if tags else "no host"
+    return f"{which} accepts jobs; start one with `meshnode start --mesh-key FILE --accept-apps DIR{flags}`"

@@ -1,0 +1,62 @@
+"""The stored form of a job: numbered parts in the run's copies.
+
+The structs are stored as JSON objects, so later releases can add fields that have defaults.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from meshnode.detached.placement import JOB
+from meshnode.evaluation.store.copies import Part
+from meshnode.jobs.attempt import ReplayReport
+
+KIND = JOB
+
+STATE, SPEC, SECRETS, PROJECT, FILES = range(5)  # PROJECT and FILES are lists of files
+LOG_PAGES = 1_000
+PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
+FILE_CHUNKS = 2_000_000
+
+Restart: TypeAlias = Literal["always", "never"]
+
+
+class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The fixed description of a job.
+
+    command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
+    secrets: their names.
+    """
+
+    command: list[str]
+    script: str | None = None
+    seed: int = 0
+    env: dict[str, str] = {}
+    secrets: list[str] = []
+    tags: dict[str, str] = {}
+    timeout_s: float | None = None
+    restart: Restart = "always"
+
+
+class JobState(msgspec.Struct, kw_only=True):
+    """The state of a job's latest attempt.
+
+    is_running: its command has started, and its end was not recorded. exit_code: None unless the command has ended by
+    itself or at a limit. reason: why the attempt failed. seconds: the running time of all attempts.
+    """
+
+    attempts: int = 0
+    host: str = ""
+    is_running: bool = False
+    exit_code: int | None = None
+    reason: str = ""
+    seconds: float = 0.0
+    log_bytes: int = 0
+    replay: ReplayReport = msgspec.field(default_factory=ReplayReport)
+
+
+def json_part(number: int, value: object) -> Part:
+    """Encode a struct as a part."""
+    return Part(number, msgspec.json.encode(value))

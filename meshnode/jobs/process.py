@@ -1,0 +1,114 @@
+"""Starts a job's command under `supervisor`, and passes on its output."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from meshnode.jobs.log import JobLog
+from meshnode.workers import process_tree
+
+SUPERVISOR = Path(__file__).with_name("supervisor.py")
+MAX_PROCESSES = 1024
+RESERVE_BYTES = 512 << 20  # of free disk space, for the node's log and run store
+TIMEOUT_CODE = 124  # as timeout(1)
+READ_BYTES = 64 << 10
+FLOOD_PAUSE_S = 0.001
+LAST_OUTPUT_S = 2.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Launch:
+    """A command and its limits. writable: the folders whose total size `max_bytes` bounds."""
+
+    command: Sequence[str]
+    folder: Path
+    environment: Mapping[str, str]
+    writable: Sequence[Path]
+    max_bytes: int
+    timeout_s: float | None
+
+
+@dataclass(frozen=True)
+class Ending:
+    """How a command ended. reason: empty if it succeeded."""
+
+    code: int
+    reason: str
+
+
+async def run_command(launch: Launch, log: JobLog) -> Ending:
+    """Run a command to its end. Cancelling this ends the command and all its descendants first."""
+    mark = f"job-{secrets.token_hex(8)}"
+    supervisor = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", str(SUPERVISOR)),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+        env={},
+        start_new_session=True,
+    )
+    assert supervisor.stdin is not None
+    assert supervisor.stdout is not None
+    assert supervisor.stderr is not None
+    copying = asyncio.create_task(_copy_output(supervisor.stderr, log))
+    report = b""
+    try:
+        supervisor.stdin.write(_order(launch, mark))
+        report = await supervisor.stdout.read()
+    finally:
+        supervisor.stdin.close()
+        try:
+            report = report or await supervisor.stdout.read()
+            if not report:  # the supervisor itself was killed
+                await asyncio.to_thread(process_tree.kill_marked, mark)
+            await asyncio.wait([copying], timeout=LAST_OUTPUT_S)
+            if copying.done():
+                await supervisor.wait()
+        finally:
+            copying.cancel()
+    return _ending(json.loads(report), launch) if report else Ending(137, "the command's supervisor was killed")
+
+
+def _order(launch: Launch, mark: str) -> bytes:
+    order = {
+        "command": list(launch.command),
+        "folder": str(launch.folder),
+        "environment": {**launch.environment, process_tree.VARIABLE: mark},
+        "writable": list(map(str, launch.writable)),
+        "timeout_s": launch.timeout_s,
+        "max_bytes": launch.max_bytes,
+        "max_processes": MAX_PROCESSES,
+        "reserve_bytes": RESERVE_BYTES,
+    }
+    return json.dumps(order).encode() + b"\n"
+
+
+async def _copy_output(output: asyncio.StreamReader, log: JobLog) -> None:
+    while data := await output.read(READ_BYTES):
+        log.add_output(data)
+        if log.is_behind:
+            await asyncio.sleep(FLOOD_PAUSE_S)  # leaves the event loop to the node's other work
+
+
+def _ending(report: Mapping[str, str | int | None], launch: Launch) -> Ending:
+    code = int(report["code"] or 0)
+    if error := report.get("error"):
+        return Ending(code, f"cannot run {launch.command[0]!r}: {error}; list its package in requirements.txt")
+    match report["limit"]:
+        case "timeout":
+            return Ending(TIMEOUT_CODE, f"the command exceeded its timeout of {launch.timeout_s:g} s")
+        case "processes":
+            return Ending(code or 1, f"the command started more than {MAX_PROCESSES} processes")
+        case "disk":
+            return Ending(
+                code or 1, f"the command's files exceeded the host's job_disk of {launch.max_bytes >> 20} MiB"
+            )
+        case "reserve":
+            return Ending(code or 1, f"the command left less than {RESERVE_BYTES >> 20} MiB free on the host's disk")
+    return Ending(code, f"the command exited with {code}" if code else "")

@@ -1,0 +1,150 @@
+"""Reads a job's specification, state, log and files from a copy of the run."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import AsyncIterator
+from functools import partial
+
+import msgspec
+
+from meshnode.detached.chunks import Read, read_chunks, read_part, required_part
+from meshnode.detached.local_store import LocalStore
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.store.runs import Finished
+from meshnode.jobs import parts
+from meshnode.jobs.attempt import ReplayReport
+from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
+from meshnode.jobs.parts import JobSpec, JobState
+from meshnode.workers.deploy.bundle import File
+from meshnode.workers.deploy.project import Project
+
+PAGES_PER_READ = 8
+
+
+class ResultFile(msgspec.Struct, frozen=True):
+    """A file that a job created or changed. path: relative to its folder."""
+
+    path: str
+    size: int
+    sha256: str
+    executable: bool = False
+
+
+class JobResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a job's latest attempt.
+
+    exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
+    """
+
+    run: str
+    exit_code: int | None
+    reason: str
+    host: str
+    attempts: int
+    seconds: float
+    replay: ReplayReport
+    files: list[ResultFile]
+
+
+class LogText(msgspec.Struct, frozen=True):
+    """A piece of a log. next: the offset at which to continue. size: the length of the whole log, in bytes."""
+
+    text: str
+    next: int
+    size: int
+
+
+class JobReader:
+    """One stored job. Methods raise StorageError or Unreachable if no copy can be read."""
+
+    def __init__(self, run_id: str, read: Read) -> None:
+        self.run_id = run_id
+        self._read = read
+
+    @classmethod
+    def in_store(cls, store: LocalStore, run_id: str) -> JobReader:
+        """Return a reader of this node's own copy."""
+        return cls(run_id, partial(store.read, run_id))
+
+    async def part(self, number: int) -> bytes | None:
+        """Return a part's data, or None if there is no such part."""
+        return await read_part(self._read, number)
+
+    async def spec(self) -> JobSpec:
+        """Return what was submitted."""
+        return msgspec.json.decode(await required_part(self._read, parts.SPEC), type=JobSpec)
+
+    async def state(self) -> JobState:
+        """Return the state of the latest attempt."""
+        return msgspec.json.decode(await required_part(self._read, parts.STATE), type=JobState)
+
+    async def project(self) -> Project:
+        """Return the list of submitted files."""
+        return msgspec.json.decode(await required_part(self._read, parts.PROJECT), type=Project)
+
+    def project_content(self, project: Project) -> AsyncIterator[bytes]:
+        """Yield the contents of the submitted files, concatenated."""
+        return read_chunks(self._read, parts.PROJECT_CHUNKS, 0, project.size)
+
+    async def result(self) -> JobResult:
+        """Return the outcome so far."""
+        state = await self.state()
+        return JobResult(
+            run=self.run_id,
+            exit_code=state.exit_code,
+            reason=state.reason,
+            host=state.host,
+            attempts=state.attempts,
+            seconds=state.seconds,
+            replay=state.replay,
+            files=[ResultFile(one.path, one.size, one.digest.hex(), one.executable) for one in await self._files()],
+        )
+
+    async def result_contents(self) -> AsyncIterator[bytes]:
+        """Yield the contents of all result files, concatenated in the order of `JobResult.files`."""
+        async for data in read_chunks(self._read, parts.FILE_CHUNKS, 0, sum(one.size for one in await self._files())):
+            yield data
+
+    async def open_file(self, path: str) -> AsyncIterator[bytes]:
+        """Return an iterator over one result file's content. Raises InvalidInput if there is no such file."""
+        offset = 0
+        for file in await self._files():
+            if file.path == path:
+                return read_chunks(self._read, parts.FILE_CHUNKS, offset, offset + file.size)
+            offset += file.size
+        raise InvalidInput(f"job {self.run_id} has no file {path!r}; `meshnode runs wait {self.run_id}` lists them")
+
+    async def log(self, offset: int = 0) -> LogText:
+        """Return the next piece of the log from a byte offset on. A negative offset counts from the end."""
+        size = (await self.state()).log_bytes
+        offset = min(size, offset if offset >= 0 else max(0, size + offset))
+        start = first_stored(offset, size)
+        omitted = f"\n[meshnode: {start - offset:,} bytes omitted from a long log]\n" if start > offset else ""
+        data = b""
+        for number in range(start // PAGE_BYTES, start // PAGE_BYTES + PAGES_PER_READ):
+            at = start + len(data)
+            if at >= size or first_stored(at, size) != at or (page := await self.log_page(number)) is None:
+                break
+            data += page[at - number * PAGE_BYTES : size - number * PAGE_BYTES]
+        # A character may continue in the next piece, unless that was dropped.
+        is_last = first_stored(start + len(data), size) != start + len(data)
+        text, used = codecs.utf_8_decode(data, "replace", is_last)
+        return LogText(omitted + text, start + used, size)
+
+    async def log_page(self, number: int) -> bytes | None:
+        """Return a page of the log, or None if it is not stored."""
+        stored = await self.part(part_of_page(number))
+        page = None if stored is None else msgspec.msgpack.decode(stored, type=Page)
+        return page.data if page is not None and page.number == number else None
+
+    async def responses(self) -> AsyncIterator[list[Finished]]:
+        """Yield the recorded responses, a page at a time."""
+        after = -1
+        while rows := (await self._read("rows", after)).rows:
+            yield rows
+            after = rows[-1].index
+
+    async def _files(self) -> list[File]:
+        stored = await self.part(parts.FILES)
+        return [] if stored is None else msgspec.json.decode(stored, type=Project).files

@@ -1,0 +1,172 @@
+"""A job as submitted: the command, the folder that it needs, and its options."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypedDict
+
+import msgspec
+
+from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.errors import InvalidInput, TooLarge
+from meshnode.evaluation.budget import budget_limit
+from meshnode.evaluation.options import is_run_name
+from meshnode.jobs.parts import Restart
+from meshnode.workers.deploy.collect_files import IGNORE_FILE
+from meshnode.workers.deploy.project import Project, scan_project
+
+MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
+_SCRIPTS = (".py", ".ipynb")
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_PYTHON = re.compile(r"python3?")
+
+
+class JobOptions(TypedDict, total=False):
+    """The options of a job.
+
+    name: to use instead of the id. budget_usd: the job pauses when its model requests have cost this much.
+    tags: those that its host must have. secrets, env: environment variables; secrets are encrypted and redacted.
+    timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
+    reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
+    by: who submitted it; by default, USER@HOST.
+    """
+
+    name: str | None
+    budget_usd: float | None
+    tags: Mapping[str, str]
+    secrets: Mapping[str, str]
+    env: Mapping[str, str]
+    timeout_s: float | None
+    restart: Restart
+    reuse: str | None
+    notify: str | None
+    by: str | None
+
+
+class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`."""
+
+    command: list[str]
+    project: Project
+    name: str | None = None
+    budget_usd: float | None = None
+    tags: dict[str, str] = {}
+    secrets: dict[str, str] = {}
+    env: dict[str, str] = {}
+    timeout_s: float | None = None
+    restart: Restart = "always"
+    reuse: str | None = None
+    notify: str | None = None
+    by: str | None = None
+
+    def __repr__(self) -> str:
+        return f"JobRequest({self.title!r})"  # without the secrets
+
+    @property
+    def script(self) -> str | None:
+        """The Python file or notebook that the command starts with, if any."""
+        return self.command[0] if self.command[0].endswith(_SCRIPTS) else None
+
+    @property
+    def title(self) -> str:
+        """The command, short enough for a table."""
+        line = shlex.join(self.command)
+        return line if len(line) <= 120 else f"{line[:119]}…"
+
+    def check(self) -> None:
+        """Raise InvalidInput or TooLarge unless the job can run."""
+        if not self.command or not self.command[0]:
+            raise InvalidInput("a job needs a command; give a script, or a program and its arguments")
+        if self.project.files:
+            self.project.check()
+        if self.script is not None and all(one.path != self.script for one in self.project.files):
+            raise InvalidInput(f"{self.script} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
+        if self.script is not None and self.script.endswith(".ipynb") and len(self.command) > 1:
+            raise InvalidInput("a notebook takes no arguments; pass values with --env NAME=VALUE")
+        if self.name is not None and not is_run_name(self.name):
+            raise InvalidInput(f"{self.name!r} cannot name a run; use 1 to 64 letters, digits, '.', '_' or '-'")
+        if self.budget_usd is not None:
+            budget_limit("", self.budget_usd)
+        if self.timeout_s is not None and not 0 < self.timeout_s < math.inf:
+            raise InvalidInput(f"timeout_s must be a number of seconds above 0, got {self.timeout_s}")
+        self._check_arguments()
+
+    def _check_arguments(self) -> None:
+        variables = self.env | self.secrets
+        if invalid := [name for name in variables if not _VARIABLE.fullmatch(name)]:
+            raise InvalidInput(f"{invalid[0].partition('=')[0]!r} cannot name a variable; use letters, digits and '_'")
+        words = [*self.command, *variables, *variables.values()]
+        if any("\0" in word for word in words):
+            raise InvalidInput("an argument or a variable contains a NUL character; remove it")
+        if sum(map(len, words)) > MAX_ARGUMENT_BYTES:
+            raise TooLarge(f"a job's arguments and variables may have {MAX_ARGUMENT_BYTES >> 10} KiB; use a file")
+        for name, secret in self.secrets.items():
+            if len(secret) >= 8 and any(secret in word for word in (*self.command, *self.env.values())):
+                raise InvalidInput(f"the command or env contains the secret {name}; let the job read the variable")
+
+
+@dataclass(frozen=True)
+class Package:
+    """A checked request, the folder that has its files, and the paths there that are not shipped."""
+
+    request: JobRequest
+    folder: Path
+    excluded: list[str]
+
+
+def package(
+    command: Sequence[str], folder: Path | None, options: Mapping[str, Any], known: ConfiguredSecrets | None = None
+) -> Package:
+    """Find the files of a command. Blocks. Raises InvalidInput or TooLarge.
+
+    folder: the one to ship and run in; by default the current one, or the script's own if it lies elsewhere.
+    known: this host's secrets; no file that holds one is shipped.
+    """
+    words = list(command)
+    if len(words) > 1 and _PYTHON.fullmatch(words[0]) and words[1].endswith(".py"):
+        del words[0]
+    try:
+        request = msgspec.convert({"command": words, "project": {"files": []}, **options}, JobRequest)
+    except msgspec.ValidationError as error:
+        raise InvalidInput(f"a job's options are invalid: {error}") from None
+    root = (folder or Path()).resolve()
+    if words:
+        root, words = _locate(words, root, is_fixed=folder is not None)
+    known = known or ConfiguredSecrets()
+    known.values.update(request.secrets.values())
+    project, excluded = scan_project(root, known)
+    request = msgspec.structs.replace(request, command=words, project=project)
+    request.check()
+    if words[0].startswith("./") and all(one.path != words[0][2:] for one in project.files):
+        raise InvalidInput(f"{words[0]} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
+    return Package(request, root, excluded)
+
+
+def _locate(words: list[str], root: Path, *, is_fixed: bool) -> tuple[Path, list[str]]:
+    """Return the folder to ship, and the command with its script relative to that folder."""
+    first, is_script = words[0], words[0].endswith((*_SCRIPTS, ".sh"))
+    file = next((one for one in (root / first, Path(first)) if one.is_file()), None)
+    if not is_script and (file is None or Path(first).is_absolute()):
+        if "/" in first and not Path(first).is_absolute():
+            raise InvalidInput(f"{first}: no such file in {root}")
+        return root, words  # a program of the host or of the environment
+    if file is None:
+        raise InvalidInput(f"{first}: no such script in {root}")
+    file = file.parent.resolve() / file.name
+    if not file.is_relative_to(root):
+        if is_fixed:
+            raise InvalidInput(f"{first} is outside {root}, the folder to ship; move it there")
+        root = file.parent
+    relative = file.relative_to(root).as_posix()
+    if first.endswith(_SCRIPTS):
+        return root, [relative, *words[1:]]
+    if file.stat().st_mode & 0o100:
+        return root, [f"./{relative}", *words[1:]]
+    if is_script:
+        return root, ["bash", relative, *words[1:]]
+    return root, words  # a data file that happens to have a program's name

@@ -1,0 +1,180 @@
+"""Runs a job's command, enforces its limits, and ends every process that it started.
+
+This is a separate process, so that its checks cost the node nothing and it can clean up after the node has died. It
+imports nothing of meshnode. It adopts orphans (PR_SET_CHILD_SUBREAPER), so daemons stay among its descendants.
+
+    stdin    one JSON line with the command and limits; closing it stops the command
+    stderr   the command's output
+    stdout   one JSON line at the end: the exit code, and the limit that was exceeded, if any
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import json
+import os
+import resource
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from typing import Any
+
+import psutil
+
+CHECK_S = 0.25
+GRACE_S = 2.0  # between SIGTERM and SIGKILL
+KILL_S = 10.0  # a process in uninterruptible sleep cannot be waited for
+NICENESS = 5
+THREADS_PER_PROCESS = 16  # RLIMIT_NPROC counts threads
+SMALL_BYTES = 16 << 20  # a job that has written less is not the cause of a full disk
+_PR_SET_CHILD_SUBREAPER = 36  # prctl(2)
+
+
+def main() -> None:
+    """Supervise the command given on stdin."""
+    order = json.loads(sys.stdin.readline())
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    wakeups = _wake_on_signals()
+    limits = _Limits(order)
+    try:
+        command = subprocess.Popen(
+            order["command"],
+            cwd=order["folder"],
+            env=order["environment"],
+            stdin=subprocess.DEVNULL,
+            stdout=sys.stderr,
+            start_new_session=True,
+            preexec_fn=limits.apply,
+        )
+    except OSError as error:
+        ending = {"code": 127 if isinstance(error, FileNotFoundError) else 126, "error": error.strerror}
+    else:
+        try:
+            limit = _watch(command, limits, wakeups)
+        finally:
+            _end_tree(command)
+        code = command.returncode if command.returncode is not None else -signal.SIGKILL
+        ending = {"code": code if code >= 0 else 128 - code, "limit": limit}
+    with contextlib.suppress(BrokenPipeError):
+        os.write(sys.stdout.fileno(), json.dumps(ending).encode())
+
+
+class _Limits:
+    """The bounds on a command's time, processes and disk space."""
+
+    def __init__(self, order: dict[str, Any]) -> None:
+        self._order = order
+        self._deadline = time.monotonic() + (order["timeout_s"] or float("inf"))
+        self._measure_at = 0.0
+        self._free_at_start = [shutil.disk_usage(folder).free for folder in order["writable"]]
+
+    def apply(self) -> None:
+        """Set the kernel's limits on the new process, and let the OOM killer prefer it to the node."""
+        os.nice(NICENESS)
+        _lower(resource.RLIMIT_FSIZE, self._order["max_bytes"] + 1)
+        _lower(resource.RLIMIT_CORE, 0)
+        with contextlib.suppress(OSError):
+            with open("/proc/self/oom_score_adj", "w") as file:
+                file.write("1000")
+            with open("/proc/loadavg") as file:
+                threads = int(file.read().split()[3].partition("/")[2])
+            # Stops a runaway fork between two checks. The node's own limit is higher, so it can still start workers.
+            _lower(resource.RLIMIT_NPROC, threads + THREADS_PER_PROCESS * self._order["max_processes"])
+
+    def exceeded(self) -> str | None:
+        """Return the name of a limit that is exceeded."""
+        now, order = time.monotonic(), self._order
+        if now > self._deadline:
+            return "timeout"
+        free = [shutil.disk_usage(folder).free for folder in order["writable"]]
+        is_filling = any(
+            left < order["reserve_bytes"] and before - left > SMALL_BYTES
+            for left, before in zip(free, self._free_at_start, strict=True)
+        )
+        if now < self._measure_at and not is_filling:
+            return None
+        if len(psutil.Process().children(recursive=True)) > order["max_processes"]:
+            return "processes"
+        used = sum(map(_disk_usage, order["writable"]))
+        self._measure_at = now + min(10.0, max(CHECK_S, 50 * (time.monotonic() - now)))  # at most 2 % of a core
+        if used > order["max_bytes"]:
+            return "disk"
+        return "reserve" if is_filling and used > SMALL_BYTES else None
+
+
+def _lower(kind: int, limit: int) -> None:
+    soft, _ = resource.getrlimit(kind)
+    limit = limit if soft == resource.RLIM_INFINITY else min(limit, soft)
+    resource.setrlimit(kind, (limit, limit))
+
+
+def _disk_usage(root: str) -> int:
+    total = 0
+    for folder, folders, files in os.walk(root):
+        for name in (*folders, *files):
+            with contextlib.suppress(OSError):
+                total += max(os.lstat(os.path.join(folder, name)).st_blocks * 512, 512)
+    return total
+
+
+def _wake_on_signals() -> int:
+    """Return a descriptor that becomes readable when a child ends. The node decides when to stop, not SIGTERM."""
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: None)
+    return reading
+
+
+def _watch(command: subprocess.Popen[bytes], limits: _Limits, wakeups: int) -> str | None:
+    """Wait until the command ends, stdin closes or a limit is exceeded, and return that limit's name."""
+    while _reap(command) and command.returncode is None:
+        if (limit := limits.exceeded()) is not None:
+            return limit
+        ready, _, _ = select.select([sys.stdin.fileno(), wakeups], [], [], CHECK_S)
+        if sys.stdin.fileno() in ready:
+            break
+        if ready:
+            os.read(wakeups, 4096)
+    return None
+
+
+def _reap(command: subprocess.Popen[bytes]) -> bool:
+    """Collect the children that have ended, and return whether any remain."""
+    while True:
+        try:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+        except ChildProcessError:
+            return False
+        if not pid:
+            return True
+        if pid == command.pid:
+            command.returncode = os.waitstatus_to_exitcode(status)
+
+
+def _end_tree(command: subprocess.Popen[bytes]) -> None:
+    _signal_tree(command, signal.SIGTERM)
+    started = time.monotonic()
+    while _reap(command) and (waited_s := time.monotonic() - started) < KILL_S:
+        if waited_s > GRACE_S:
+            _signal_tree(command, signal.SIGKILL)
+        time.sleep(0.01)
+
+
+def _signal_tree(command: subprocess.Popen[bytes], number: int) -> None:
+    descendants = psutil.Process().children(recursive=True)
+    with contextlib.suppress(OSError):
+        os.killpg(command.pid, number)
+    for process in descendants:
+        with contextlib.suppress(psutil.Error):
+            process.send_signal(number)
+
+
+if __name__ == "__main__":
+    main()

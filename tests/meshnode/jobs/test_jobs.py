@@ -1,0 +1,176 @@
+"""Jobs on in-process nodes, each with its own run store."""
+
+import asyncio
+import json
+import os
+import sqlite3
+from contextlib import closing
+
+import psutil
+import pytest
+
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.detached import ownership
+from meshnode.errors import InvalidInput, MeshError, Unreachable
+from meshnode.jobs import job_secrets, parts
+from tests.meshnode.nodes import sees_voters
+from tests.waiting import until
+
+SECRET = "tvly-4f9a8b7c6d5e4f3a"
+#: Reports its process id, and ends when the gate exists.
+GATED = """
+import os, pathlib, random, time
+pathlib.Path("draw.txt").write_text(str(random.random()))
+print("started", os.getpid(), random.random())
+while not os.path.exists(os.environ["GATE"]):
+    time.sleep(0.02)
+"""
+
+
+class Lab:
+    def __init__(self, nodes, folder):
+        self.nodes, self.folder, self.gate = nodes, folder, folder / "gate"
+        (folder / "project").mkdir()
+        save_keys(folder / "mesh.key", KeyFile((make_key(),)))
+
+    async def start(self, name, accepts=True, **settings):
+        url, apps = f"sqlite:///{self.folder / name}.db", self.folder / name if accepts else None
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("MESHNODE_RUNS", url)
+            node = await self.nodes.start(
+                name, key_file=self.folder / "mesh.key", accept_apps=apps, workers=1, **settings
+            )
+        node.detached.store.url = url
+        running = self.nodes.running
+        await until(lambda: all(running.keys() <= {seen.name for seen in one.members()} for one in running.values()))
+        if list(running) == ["a", "b", "c"]:
+            for one in self.nodes.running.values():
+                await sees_voters(one, 3)
+        return node
+
+    async def submit(self, node, script=GATED, *arguments, **options):
+        (self.folder / "project/job.py").write_text(script)
+        command = ["job.py", *arguments]
+        return await node.jobs.submit(command, folder=self.folder / "project", env={"GATE": str(self.gate)}, **options)
+
+    def parts(self, name):
+        with closing(sqlite3.connect(self.folder / f"{name}.db")) as connection:
+            return dict(connection.execute("SELECT number, data FROM meshnode_parts").fetchall())
+
+
+@pytest.fixture
+def lab(nodes, tmp_path, monkeypatch):
+    monkeypatch.setattr(ownership, "TICK_S", 0.1)
+    monkeypatch.setattr(job_secrets, "SWEEP_S", 0.1)
+    return Lab(nodes, tmp_path)
+
+
+async def log_of(job):
+    return "".join([text async for text in job.logs()])
+
+
+async def started(job, count=1):
+    """Wait for the script's line from `count` attempts, and return the words of each."""
+    text = ""
+    async for piece in job.logs(follow=True):
+        text += piece
+        if len(lines := [line.split() for line in text.splitlines() if line.startswith("started")]) == count:
+            return lines
+    raise AssertionError(f"the job ended: {await job.progress()}\n{text}")
+
+
+async def reason_of(job, part):
+    while part not in (status := await job.progress()).reason:  # noqa: ASYNC110 - a status has no change feed
+        await asyncio.sleep(0.05)
+    return status
+
+
+async def test_a_job_gets_its_files_arguments_and_secrets_but_not_the_nodes_environment(lab, monkeypatch):
+    monkeypatch.setenv("OF_THE_NODE", "private")
+    await lab.start("host")
+    laptop = await lab.start("laptop", accepts=False, role="client")
+    (lab.folder / "project/data.bin").write_bytes(data := os.urandom(1_500_000))
+    script = """
+import json, os, shutil, sys
+print("key:", os.environ["SEARCH"])
+shutil.copy("data.bin", "copy.bin")
+json.dump([sys.argv[1:], os.environ.get("OF_THE_NODE"), os.environ["SEARCH"][::-1]], open("seen.json", "w"))
+sys.exit(7)
+"""
+    job = await lab.submit(laptop, script, "--name", "a b", secrets={"SEARCH": SECRET}, name="tuning")
+    result = await (await laptop.detached.get("tuning")).wait()
+    assert (result.exit_code, result.host, (await job.progress()).status) == (7, "host", "failed")
+    assert await log_of(job) == "key: [hidden]\n"
+    saved = await job.download(lab.folder / "out")
+    assert list(saved) == ["copy.bin", "seen.json"]
+    assert saved["copy.bin"].read_bytes() == data
+    assert json.loads(saved["seen.json"].read_text()) == [["--name", "a b"], None, SECRET[::-1]]
+    assert b"".join([one async for one in await job.stored.open_file("seen.json")]) == saved["seen.json"].read_bytes()
+    await until(lambda: parts.SECRETS not in lab.parts("host"))
+    assert not any(SECRET.encode() in file.read_bytes() for file in lab.folder.glob("host.db*"))
+    assert not list((lab.folder / "host/jobs").iterdir())
+    await job.resume()
+    with pytest.raises(MeshError, match=r"secrets were deleted.*--reuse"):
+        await job.wait()
+
+
+async def test_a_job_restarts_with_its_seed_on_the_remaining_host_that_accepts_it(lab):
+    await lab.start("a", tags={"gpu": "yes"})
+    await lab.start("b", accepts=False)
+    other = await lab.start("c")
+    job = await lab.submit(other, tags={"gpu": "yes"}, secrets={"SEARCH": SECRET})
+    [first] = await started(job)
+    await lab.nodes.crash("a")
+    await until(lambda: not psutil.pid_exists(int(first[1])))
+    assert (await reason_of(job, "no host with these tags")).status == "queued"
+    await lab.start("d", tags={"gpu": "yes"})
+    assert (await started(job, 2))[1][2] == first[2]
+    lab.gate.touch()
+    result = await job.wait()
+    assert (result.exit_code, result.host, result.attempts) == (0, "d", 2)
+
+
+async def test_a_job_with_side_effects_restarts_only_on_request(lab):
+    await lab.start("a")
+    await lab.start("b")
+    other = await lab.start("c")
+    job = await lab.submit(lab.nodes["a"], restart="never")
+    await started(job)
+    job = await other.jobs.get(job.id)
+    await lab.nodes.crash("a")
+    with pytest.raises(MeshError, match="--restart never"):
+        await job.wait()
+    assert (await log_of(job)).count("started") == 1
+    lab.gate.touch()
+    await job.resume()
+    assert (await job.wait()).attempts == 2
+
+
+async def test_jobs_queue_for_a_slot_and_move_to_a_host_with_room(lab):
+    node = await lab.start("a", job_slots=1)
+    first = await lab.submit(node)
+    [[_, pid, _]] = await started(first)
+    second, third = await lab.submit(node), await lab.submit(node)
+    assert (await reason_of(third, "all job slots are taken on a")).status == "queued"
+    await third.pause()
+    await lab.start("b", job_slots=1)
+    await started(second)
+    await third.resume()
+    await first.cancel()
+    await started(third)
+    assert not psutil.pid_exists(int(pid))
+    assert [one.path for one in (await first.stored.result()).files] == ["draw.txt"]
+    lab.gate.touch()
+    assert [(await job.wait()).host for job in (second, third)] == ["b", "a"]
+
+
+async def test_a_job_that_cannot_run_is_rejected_and_leaves_nothing(lab):
+    node = await lab.start("plain", accepts=False)
+    with pytest.raises(Unreachable, match="--accept-apps"):
+        await lab.submit(node)
+    await lab.start("host")
+    with pytest.raises(Unreachable, match="--tag gpu=yes"):
+        await lab.submit(node, tags={"gpu": "yes"})
+    with pytest.raises(InvalidInput, match="no run 'earlier'"):
+        await lab.submit(node, reuse="earlier")
+    assert not await node.detached.list()

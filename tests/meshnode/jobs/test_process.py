@@ -1,0 +1,76 @@
+"""A command cannot outlive its job or exceed its limits."""
+
+import asyncio
+import os
+import sys
+
+import msgspec
+import psutil
+import pytest
+
+from meshnode.jobs import process
+from meshnode.jobs.log import JobLog, Page
+from meshnode.jobs.process import Launch, run_command
+from tests.waiting import until
+
+DAEMON = """
+import os, time
+if not os.fork():
+    os.setsid()
+    if not os.fork():
+        with open("pid.new", "w") as file:
+            file.write(str(os.getpid()))
+        os.rename("pid.new", "pid")
+        os.execve("/bin/sh", ["sh", "-c", "trap '' TERM; exec sleep 300"], {})
+    os._exit(0)
+while not os.path.exists("pid"):
+    time.sleep(0.01)
+"""
+
+
+def launch(folder, *command, **limits):
+    limits = {"max_bytes": 1 << 30, "timeout_s": None} | limits
+    return Launch(command=command, folder=folder, environment={"PATH": os.defpath}, writable=[folder], **limits)
+
+
+async def test_both_streams_are_captured_in_order_and_stdin_is_empty(tmp_path):
+    log = JobLog()
+    ending = await run_command(launch(tmp_path, "sh", "-c", "echo out; echo err >&2; cat; exit 3"), log)
+    [part] = log.take_parts(is_final=True)
+    assert (ending.code, msgspec.msgpack.decode(part.data, type=Page).data) == (3, b"out\nerr\n")
+
+
+@pytest.mark.parametrize(
+    ("command", "limits", "code", "reason"),
+    [
+        (["no-such-program"], {}, 127, "cannot run 'no-such-program'"),
+        (["sh", "-c", "kill -9 $$"], {}, 137, "exited with 137"),
+        (["sleep", "300"], {"timeout_s": 0.1}, 124, "timeout of 0.1 s"),
+        (["sh", "-c", "for n in 1 2 3 4 5 6; do sleep 300 & done; wait"], {}, 143, "more than 5 processes"),
+        (["sh", "-c", "for n in 1 2 3; do head -c 900000 /dev/urandom >$n; done; sleep 300"], {}, 143, "job_disk"),
+    ],
+)
+async def test_an_ending_has_a_code_and_a_reason(tmp_path, monkeypatch, command, limits, code, reason):
+    monkeypatch.setattr(process, "MAX_PROCESSES", 5)
+    ending = await run_command(launch(tmp_path, *command, max_bytes=1 << 20, **limits), JobLog())
+    assert ending.code == code
+    assert reason in ending.reason
+
+
+async def test_a_command_that_fills_the_hosts_disk_is_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr(process, "RESERVE_BYTES", 1 << 60)
+    command = launch(tmp_path, "sh", "-c", "head -c 17000000 /dev/urandom >big; sleep 300")
+    assert "free on the host's disk" in (await run_command(command, JobLog())).reason
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt orphans")
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_daemon_without_group_parent_or_environment_ends_with_its_job(tmp_path, is_cancelled):
+    script = DAEMON + ("time.sleep(300)" if is_cancelled else "")
+    running = asyncio.create_task(run_command(launch(tmp_path, sys.executable, "-c", script), JobLog()))
+    await until((tmp_path / "pid").exists)
+    if is_cancelled:
+        running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled() or running.result().code == 0
+    assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
