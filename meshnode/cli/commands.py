@@ -22,6 +22,8 @@ COMMANDS = {
     "top": "top:top",
     "tap": "tap:tap",
     "advice": "advice:advice",
+    "submit": "jobs:submit",
+    "logs": "jobs:logs",
     "programs": "status:programs",
     "ecosystems": "ecosystems:ecosystems",
     "eval": "evaluate:evaluate",
@@ -51,7 +53,7 @@ COMMANDS = {
 HEADINGS = {
     "init": "Start and stop",
     "members": "Inspect the mesh",
-    "programs": "Run programs",
+    "submit": "Run scripts and programs",
     "models": "Use models",
     "vars": "Share variables and call handlers",
     "keygen": "Set up and repair",

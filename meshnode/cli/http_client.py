@@ -11,6 +11,7 @@ import json
 import socket
 import threading
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from types import TracebackType
 from typing import Any, TypeAlias
@@ -29,6 +30,7 @@ NodeTarget: TypeAlias = LocalNode | str | None
 CONNECT_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 15.0
 HTTP_PORT_OFFSET = 5  # the HTTP port's default offset from the gossip port
+CHUNK_BYTES = 1 << 20
 SILENCE_TIMEOUT_S = 60.0  # for streams; the node sends a line every two seconds
 
 #: Mesh-wide routes, which any member can serve. All other routes are specific to one node.
@@ -58,7 +60,7 @@ MESH_WIDE_ROUTES = frozenset(
         "/variables",
     }
 )
-MESH_WIDE_PREFIXES = ("/variables/", "/detached-runs", "/programs/")
+MESH_WIDE_PREFIXES = ("/variables/", "/detached-runs", "/jobs", "/programs/")
 
 
 def program_path(program: str) -> str:
@@ -83,14 +85,26 @@ def get_lines(node: NodeTarget, path: str) -> Iterator[Any]:
 
 def get_text_lines(node: NodeTarget, path: str) -> Iterator[str]:
     """Yield the stripped lines of a streamed response. Raises Unreachable or the node's error."""
+    with _streamed(node, path) as response:
+        for line in response:
+            yield line.decode().strip()
+
+
+def get_chunks(node: NodeTarget, path: str) -> Iterator[bytes]:
+    """Yield the body of a large response. Raises Unreachable or the node's error."""
+    with _streamed(node, path) as response:
+        yield from iter(lambda: response.read(CHUNK_BYTES), b"")
+
+
+@contextmanager
+def _streamed(node: NodeTarget, path: str) -> Iterator[http.client.HTTPResponse]:
     node = _resolve_node(node, path)
     with NodeExchange(node, SILENCE_TIMEOUT_S) as exchange:
         exchange.connection.request("GET", path, headers=_authorization(node))
         response = exchange.connection.getresponse()
         if response.status != 200:
             _value(response)
-        for line in response:
-            yield line.decode().strip()
+        yield response
 
 
 def post(node: NodeTarget, path: str, body: Any = None, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:

@@ -96,6 +96,14 @@ def pairs_of(texts: Iterable[str], flag: str, example: str) -> dict[str, str]:
     return found
 
 
+def seconds_of(text: str, flag: str) -> float:
+    """Parse a duration; a plain number is seconds. Raises BadParameter."""
+    found = _DURATION.fullmatch(text.strip()) or _DURATION.fullmatch(f"{text.strip()}s")
+    if found is None or not float(found[1]):
+        raise click.BadParameter(f"{text!r} is not a duration above 0; write 90, 30m or 12h", param_hint=flag)
+    return float(found[1]) * _UNITS_S[found[2]]
+
+
 def unix_time_of(text: str, flag: str, *, future: bool = False) -> float:
     """Parse an ISO date, or a duration before now (after now, with `future`). Raises BadParameter."""
     if found := _DURATION.fullmatch(text.strip()):

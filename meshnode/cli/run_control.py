@@ -14,6 +14,7 @@ import click
 from meshnode.cli.detached import print_run_status
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget, get, get_lines, post
+from meshnode.cli.job_output import wait_for_job
 from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import print_json, print_status, print_table
 from meshnode.cli.temporary_node import seed_options
@@ -41,7 +42,12 @@ def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
 
 @click.command()
 @click.argument("run")
-@click.option("--out", metavar="STATE.json", type=FILE, help="Write an optimisation's best state to this file.")
+@click.option(
+    "--out",
+    metavar="PATH",
+    type=FILE,
+    help="Write an optimisation's best state to this file, or a job's files into this folder.",
+)
 @click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
 @node_option
@@ -52,7 +58,8 @@ def wait(
 ) -> None:
     """Wait for a detached run and print its result.
 
-    Exits with 1 if the run is paused, cancelled or failed. Ctrl-C ends only the wait.
+    Exits with 1 if the run is paused, cancelled or failed; for a job, with its command's code.
+    Ctrl-C ends only the wait.
     """
     from meshnode.cli import evaluate, map_run, optimize_report
     from meshnode.cli.eval_rows import EvalRowWriter
@@ -61,6 +68,11 @@ def wait(
     from meshnode.evaluation.options import NO_METRIC
 
     found = get(node, _path(run))
+    if found["kind"] == "job":
+        if junit is not None or fail_under is not None:
+            raise click.BadParameter("does not apply to a job", param_hint="--junit" if junit else "--fail-under")
+        wait_for_job(found, node, out, as_json=as_json)
+        return
     is_evaluation = found["kind"] == "evaluation"
     if (out if is_evaluation else junit) is not None:
         problem = f"does not apply to an {found['kind']}; `meshnode runs export` writes the rows"

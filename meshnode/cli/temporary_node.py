@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
-from meshnode.cli.http_client import get
+from meshnode.cli.http_client import NodeTarget, get
 from meshnode.cli.node_options import load
 from meshnode.cli.output import print_status
 from meshnode.core.addresses import join_address, split_address
@@ -65,17 +65,30 @@ def seed_options(command: Command) -> Command:
 
     @functools.wraps(command)
     def with_client(*, seed: tuple[str, ...], key_file: Path | None, node: str | None, **others: Any) -> Any:
-        if not seed:
-            return command(node=node, **others)
-        if node is not None:
-            raise click.BadParameter("cannot be combined with --node; give one of them", param_hint="--seed")
-        with _http_client_node(temporary_node_config(None, seed, key_file, http=True)) as client:
-            return command(node=client, **others)
+        with connect_node(node, seed, key_file) as target:
+            return command(node=target, **others)
 
+    return cast("Command", client_options(with_client))
+
+
+def client_options(command: Command) -> Command:
+    """Add --seed and --mesh-key, for a command that calls `connect_node` itself."""
     seed_option = click.option(
         "--seed", metavar="HOST:PORT", multiple=True, help="Join this node's mesh as a client. No local node is needed."
     )
-    return cast("Command", seed_option(_mesh_key_option(with_client)))
+    return seed_option(_mesh_key_option(command))
+
+
+@contextmanager
+def connect_node(node: str | None, seeds: tuple[str, ...], key_file: Path | None) -> Iterator[NodeTarget]:
+    """Provide the node for a command's HTTP requests: the one named, or with seeds, a temporary client."""
+    if not seeds:
+        yield node
+        return
+    if node is not None:
+        raise click.BadParameter("cannot be combined with --node; give one of them", param_hint="--seed")
+    with _http_client_node(temporary_node_config(None, seeds, key_file, http=True)) as client:
+        yield client
 
 
 @contextmanager

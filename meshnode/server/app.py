@@ -44,6 +44,7 @@ from meshnode.server.routes.detached_runs import DetachedRunRoutes
 from meshnode.server.routes.ecosystems import EcosystemRoutes
 from meshnode.server.routes.evaluate import EvaluateEndpoint
 from meshnode.server.routes.gossip import GossipRoutes
+from meshnode.server.routes.jobs import job_routes
 from meshnode.server.routes.models import ModelRoutes
 from meshnode.server.routes.programs import ProgramRoutes
 from meshnode.server.routes.promotions import PromotionRoutes
@@ -110,6 +111,7 @@ def build(
             *VariableRoutes(node).routes(),
             *RaftRoutes(node).routes(),
             *DetachedRunRoutes(node).routes(),
+            *job_routes(node),
             *DemoRoutes(node).routes(),
             *SecurityRoutes(node).routes(),
             *SignInRoutes(credentials).routes(),

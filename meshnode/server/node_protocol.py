@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from meshnode.core.tracing import SpanRecorder
 from meshnode.detached.api import DetachedRuns
+from meshnode.jobs.api import Jobs
 from meshnode.mesh import Member, Mesh
 from meshnode.state.variables import Variables
 
@@ -96,6 +97,11 @@ class ServedNode(Protocol):
     @property
     def detached(self) -> DetachedRuns:
         """The mesh's detached runs."""
+        ...
+
+    @property
+    def jobs(self) -> Jobs:
+        """The mesh's jobs."""
         ...
 
     @property

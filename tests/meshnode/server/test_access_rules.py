@@ -29,6 +29,7 @@ RULES = {
         /data/runs /data/runs/{run} /data/runs/{run}/beside/{other} /data/runs/{run}/rows /data/runs/{run}/scores
         /data/runs/{run}/records /data/runs/{run}/search
         /detached-runs /detached-runs/{run} /detached-runs/{run}/result
+        /jobs/{run} /jobs/{run}/log /jobs/{run}/files /jobs/{run}/files/{path}
     """,
     ("session", "POST"): "/sign-in /sign-out",
     ("program", "POST"): "/programs/{name}",
@@ -36,7 +37,7 @@ RULES = {
     ("admin", "POST"): """
         /advice /app/push /app/rollback /call /demos /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
-        /detached-runs /detached-runs/{run}/{action}
+        /detached-runs /detached-runs/{run}/{action} /jobs
         /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
         /security/reload /security/revoke /variables/{name}
     """,

@@ -1,0 +1,56 @@
+"""`submit --here`: runs a job in the foreground, on a temporary node."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import msgspec
+
+from meshnode.cli.job_output import finish_job, write_output
+from meshnode.cli.output import result_stream
+from meshnode.cli.temporary_node import run_temporary_node, temporary_node_config
+from meshnode.core.host.node_registry import find_any, running
+from meshnode.core.logs import configure_logs
+from meshnode.core.runtime.event_loop import run
+from meshnode.errors import MeshError
+from meshnode.evaluation.budget import spent_on
+from meshnode.jobs.api import download
+from meshnode.jobs.request import Package
+
+_PROVIDER_KEYS = ("OPENAI_API_KEY", "ANTHROPIC_API_KEY", "GEMINI_API_KEY")
+
+
+def run_here(
+    packed: Package, node: str | None, seeds: tuple[str, ...], key_file: Path | None, out: Path | None, *, as_json: bool
+) -> None:
+    """Run a job with the models of the given or local mesh, or without one, with the user's own provider keys."""
+    if packed.request.tags or packed.request.notify:
+        raise click.BadParameter("--tag and --notify need a job in the mesh; leave them out", param_hint="--here")
+    if not seeds and (node is not None or running()):
+        if (gossip := find_any(node).gossip) is None:
+            raise click.BadParameter(
+                "cannot use a remote --node; give its gossip address as --seed", param_hint="--here"
+            )
+        seeds = (gossip,)
+    config = temporary_node_config(None, seeds, key_file)
+    if not config.seeds:
+        keys = {name: os.environ[name] for name in _PROVIDER_KEYS if os.environ.get(name)}
+        packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
+    stream = sys.stderr if as_json else result_stream()
+
+    async def execute() -> tuple[dict[str, object], Path, dict[str, Path], MeshError | None]:
+        async with run_temporary_node(config) as temporary:
+            job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream))
+            folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
+            result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
+            return result, folder, await download(job, folder), error
+
+    configure_logs(config.log_level)
+    result, folder, saved, error = run(execute())
+    outcome = {"status": "done", "reason": ""} if error is None else {"status": "failed", "reason": str(error)}
+    advice = f"keep its responses with `meshnode submit --here --reuse {result['run']} …`"
+    finish_job(result | outcome, folder, saved, advice, as_json=as_json)
