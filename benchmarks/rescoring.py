@@ -17,7 +17,7 @@ from meshnode.core.serialization import pack
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.stored_row import RowMetadata, to_finished
+from meshnode.evaluation.stored_row import to_finished
 
 APP = """
 import meshnode
@@ -63,9 +63,7 @@ def write_rows(folder: Path, count: int) -> None:
                 prediction = {"answer": f"{steps}The answer is {6 * index + (index % 4 == 0)}."}
                 lines.write(json.dumps({"example": example, "prediction": prediction}) + "\n")
                 packed = pack(example)
-                batch.append(
-                    to_finished(Row(index, 0.0, prediction), digest_of(packed), 0, RowMetadata(example=packed))
-                )
+                batch.append(to_finished(Row(index, 0.0, prediction, example=packed), digest_of(packed)))
             store.add_finished("source", batch)
     store.end_run("source", "done", {"score": 0.0, "examples": count})
     store.close()

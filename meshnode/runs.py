@@ -26,7 +26,6 @@ from meshnode.errors import ConfigError, InvalidInput, MeshError, Unreachable
 from meshnode.evaluation import conditions, forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.failures import is_infrastructure_failure
-from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.metric_results import Metrics
 from meshnode.evaluation.options import NO_METRIC, RunOptions, check_metrics, check_options
 from meshnode.evaluation.rescoring import Score, rescore, score_here
@@ -45,15 +44,14 @@ from meshnode.evaluation.store.runs import (
     check_run_id,
     resolve_run,
 )
-from meshnode.evaluation.stored_row import StoredRow, account_of, to_row, to_stored_row
+from meshnode.evaluation.store.trial_rows import SPAN, TrialRows, all_rows, best_trial
+from meshnode.evaluation.stored_row import account_of, to_row, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimisation.history import KIND, load_trials
 from meshnode.usage import Tally, Use
 
 if TYPE_CHECKING:
     from meshnode.optimisation.search_space import Trial
-
-PAGE = 500
 
 
 def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> KeptRun:
@@ -163,7 +161,7 @@ class KeptRun:
     @property
     def best_trial(self) -> int:
         """The number of an optimisation's best trial; 0 for other runs, and until it has ended."""
-        return int((self.run.summary or {}).get("best", 0))
+        return best_trial(self.run)
 
     @property
     def state(self) -> dict[str, Any] | None:
@@ -187,9 +185,9 @@ class KeptRun:
         if self.run.kind == forward_rows.KIND or (self.run.kind != KIND and "examples" in summary):
             return dict(summary.get("conditions", {}))
         found = conditions.Conditions()
-        for row in self.every(SPAN * self.best_trial):
+        for row in self._trial().rows(self._store):
             with suppress(*UNDECODABLE):
-                found.add(to_row(row, 0, with_prediction=False).facts or ())
+                found.add(to_row(row, with_prediction=False).facts or ())
         return found.describe()
 
     @property
@@ -197,20 +195,28 @@ class KeptRun:
         """The conditions that changed during the run."""
         return list((self.run.summary or {}).get("mixed") or conditions.mixed(self.conditions))
 
-    def scores(self, *, trial: int = 0) -> list[Scored]:
-        """Return each row's index, score and failure flag, by index. `trial` selects an optimisation's trial."""
-        first = trial * SPAN
-        found = self._store.load_scores(self.run_id, first=first, last=first + SPAN - 1)
-        return [msgspec.structs.replace(one, index=one.index - first) for one in found] if first else found
+    def scores(self, *, trial: int | None = None) -> list[Scored]:
+        """Return each row's index, score and failure flag, by index. trial: as for `rows`."""
+        return self._trial(trial).scores(self._store)
 
     def rows(
-        self, *, failed: bool = False, worst: int | None = None, indexes: Iterable[int] | None = None, trial: int = 0
-    ) -> Iterator[StoredRow]:
+        self,
+        *,
+        failed: bool = False,
+        worst: int | None = None,
+        indexes: Iterable[int] | None = None,
+        trial: int | None = None,
+    ) -> Iterator[Row]:
         """Yield rows lazily, in index order.
 
         failed: only failed rows. worst: only this many rows, lowest score first. indexes: only these rows.
+        trial: an optimisation's trial; by default the best one, as in `score` and `state`.
         """
-        chosen = self.scores(trial=trial)
+        rows = self._trial(trial)
+        if not failed and worst is None and indexes is None:
+            yield from map(to_stored_row, rows.rows(self._store))
+            return
+        chosen = rows.scores(self._store)
         if indexes is not None:
             wanted = set(indexes)
             chosen = [one for one in chosen if one.index in wanted]
@@ -218,15 +224,11 @@ class KeptRun:
             chosen = [one for one in chosen if one.failed]
         if worst is not None:
             chosen = sorted(chosen, key=lambda one: (one.score, not one.failed, one.index))[:worst]
-        first = trial * SPAN
-        for at in range(0, len(chosen), PAGE):
-            page = [first + one.index for one in chosen[at : at + PAGE]]
-            found = {row.index: row for row in self._store.load_rows(self.run_id, page)}
-            yield from (to_stored_row(found[index], first) for index in page if index in found)
+        yield from map(to_stored_row, rows.select(self._store, (one.index for one in chosen)))
 
     def infrastructure_failures(self) -> set[int]:
         """Return the indexes of the rows that failed because of a server or the network, in the best trial."""
-        failed = self.rows(failed=True, trial=self.best_trial)
+        failed = self.rows(failed=True)
         return {row.index for row in failed if is_infrastructure_failure(row.error)}
 
     def predicted(self) -> Collection[str]:
@@ -241,22 +243,14 @@ class KeptRun:
 
     def every(self, first: int = 0) -> Iterator[Finished]:
         """Yield raw rows from index `first` to the end of that evaluation."""
-        after = first - 1
-        while page := self._store.load_finished(self.run_id, after=after, limit=PAGE):
-            for row in page:
-                if row.index >= first + SPAN:
-                    return
-                yield row
-            after = page[-1].index
+        return all_rows(self._store, self.run_id, first, SPAN)
 
     def models(self) -> list[Use]:
         """Return the total usage per model over all rows and trials."""
-        tally, after = Tally(), -1
-        while page := self._store.load_finished(self.run_id, after=after, limit=PAGE):
-            for row in page:
-                if (account := account_of(row)) is not None:
-                    tally.add(account.uses)
-            after = page[-1].index
+        tally = Tally()
+        for row in all_rows(self._store, self.run_id):
+            if (account := account_of(row)) is not None:
+                tally.add(account.uses)
         return sorted(tally.take(), key=lambda use: use.model)
 
     def history(self) -> list[Point]:
@@ -281,7 +275,7 @@ class KeptRun:
             apart["metric"] = (both["metric"][0] or "none", both["metric"][1] or "none")
         unscored = self.infrastructure_failures(), later.infrastructure_failures()
         return msgspec.structs.replace(
-            compare(self.scores(trial=self.best_trial), later.scores(trial=later.best_trial), unscored=unscored),
+            compare(self.scores(), later.scores(), unscored=unscored),
             apart=apart,
             conditions=conditions.differences(self.conditions, later.conditions),
             mixed=(self.mixed, later.mixed),
@@ -293,7 +287,7 @@ class KeptRun:
         """Score the stored predictions with other metrics, as a new run. The program is not called.
 
         Functions and built-in metrics run in this thread. With `mesh`, a connection, named metrics run on its nodes,
-        and `options` such as `budget` go to its `evaluate`. Raises InvalidInput, UnknownMethod or StorageError.
+        and `options` such as `budget_usd` go to its `evaluate`. Raises InvalidInput, UnknownMethod or StorageError.
         """
 
         def score_on_mesh(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
@@ -333,6 +327,9 @@ class KeptRun:
     def close(self) -> None:
         """Close its store."""
         self._store.close()
+
+    def _trial(self, number: int | None = None) -> TrialRows:
+        return TrialRows(self.run_id, self.best_trial if number is None else number)
 
     def __enter__(self) -> KeptRun:
         return self

@@ -24,8 +24,7 @@ from meshnode.cli.output_files import OutputFile, publish
 from meshnode.core.host.atomic_files import is_stream
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.results import row_from_json
-from meshnode.evaluation.stored_row import StoredRow
+from meshnode.evaluation.results import Row, row_from_json
 from meshnode.evaluation.table_export import CsvLines, plain
 
 WORST = 3
@@ -57,7 +56,7 @@ class EvalRowWriter:
         self._lines = CsvLines()
         self.count = 0
         self.predicted: list[str] = []  # the program's output field names
-        self._worst: list[tuple[float, int, int, StoredRow]] = []
+        self._worst: list[tuple[float, int, int, Row]] = []
 
     def __enter__(self) -> EvalRowWriter:
         """Open the outputs, which stay unchanged until `commit`. Raises MeshError."""
@@ -111,7 +110,7 @@ class EvalRowWriter:
             entry = (-row["score"], int(row["error"] is not None), -row["index"], parse_row(row, example))
             (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, entry)
 
-    def worst(self) -> list[StoredRow]:
+    def worst(self) -> list[Row]:
         """Return the lowest-scoring rows, failures first, excluding correct rows."""
         return [row for *_, row in sorted(self._worst, key=lambda one: one[:3], reverse=True)]
 
@@ -133,11 +132,9 @@ class EvalRowWriter:
             file.write(to_json({"example": None if example is None else plain(example), **row}).decode() + "\n")
 
 
-def parse_row(row: Mapping[str, Any], example: Any) -> StoredRow:
-    """Combine a streamed row with its example."""
-    parsed = row_from_json(row)
-    names = ("index", "score", "prediction", "error", "scores", "feedback", "truncated")
-    return StoredRow(example=example, **{name: getattr(parsed, name) for name in names})
+def parse_row(row: Mapping[str, Any], example: Any) -> Row:
+    """Combine a streamed row with its example, leaving out where and how long it ran."""
+    return replace(row_from_json(row), example=example, node="", seconds=0.0)
 
 
 def _case(row: dict[str, Any]) -> str:

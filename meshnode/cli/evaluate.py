@@ -32,7 +32,7 @@ from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import EvalRowWriter
-    from meshnode.evaluation.stored_row import StoredRow
+    from meshnode.evaluation.results import Row
 
 SECONDS = click.FloatRange(0.001, 86_400)
 EXIT_FAILED = 1
@@ -277,7 +277,7 @@ def _print_repeats(results: list[dict[str, Any]], *, as_json: bool) -> None:
         print_pairs({**summary, "spread": f"{summary['spread']:.2f} (standard deviation of {len(scores)})"})
 
 
-def _print(result: dict[str, Any], worst: list[StoredRow], predicted: list[str]) -> None:
+def _print(result: dict[str, Any], worst: list[Row], predicted: list[str]) -> None:
     from meshnode.cli.run_rows import format_failed, format_spend, print_rows, score_pairs
 
     examples = result["examples"]
@@ -312,7 +312,7 @@ def _print(result: dict[str, Any], worst: list[StoredRow], predicted: list[str])
         _warn_type_mismatch(worst)
 
 
-def _warn_type_mismatch(worst: list[StoredRow]) -> None:
+def _warn_type_mismatch(worst: list[Row]) -> None:
     from meshnode.evaluation.metric_precheck import type_mismatch
 
     pairs = ((row.example, row.prediction) for row in worst if row.error is None)

@@ -12,14 +12,14 @@ from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
     from meshnode.evaluation.comparison import Comparison
-    from meshnode.evaluation.stored_row import StoredRow
+    from meshnode.evaluation.results import Row
     from meshnode.runs import KeptRun
 
 RETRY_HINT = "run them again with --resume RUN --retry-failed"
 
 
 def print_rows(
-    rows: Iterable[StoredRow],
+    rows: Iterable[Row],
     *,
     as_json: bool,
     predicted: Collection[str] = (),
@@ -52,9 +52,10 @@ def print_rows(
     print_table([columns[at] for at in shown], ([row[at] for at in shown] for row in table))
 
 
-def _row_json(row: StoredRow) -> dict[str, Any]:
-    optional = ("scores", "feedback", "truncated")
+def _row_json(row: Row) -> dict[str, Any]:
+    optional = ("scores", "feedback", "failed_metrics", "truncated")
     fields = {name: value for name, value in plain(row).items() if value or name not in optional}
+    del fields["uses"], fields["facts"]  # "account" has the usage, and the run has the conditions
     return {**fields, "error": fields["error"] and fields["error"][:3]}  # released as [type, message, traceback]
 
 
@@ -96,8 +97,8 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
             f"{found.infrastructure_failed} examples had infrastructure failures and were left out; {RETRY_HINT}"
         )
     if shown := found.changed[:most]:
-        old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown], trial=before.best_trial)}
-        new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown], trial=after.best_trial)}
+        old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
+        new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown])}
         print_table(
             ("#row", "#before", "#after", "input", "before", "after"),
             (
@@ -131,7 +132,7 @@ def verdict(found: Comparison) -> str:
     return "better" if found.difference > 0 else "worse"
 
 
-def output_cell(row: StoredRow) -> str:
+def output_cell(row: Row) -> str:
     """Return a row's output or error as a table cell."""
     return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
 

@@ -165,17 +165,15 @@ def export(run: str, out: Path, url: str | None, node: NodeTarget, as_json: bool
     """
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.table_output import TableOutput, table_format
-    from meshnode.evaluation.journal import SPAN
     from meshnode.evaluation.store.run_liveness import run_status
-    from meshnode.evaluation.stored_row import to_stored_row
     from meshnode.runs import load
 
     table_format(out)
     check_outputs({"--out": out})
     with load(run, runs=url, node=node) as stored, closing(TableOutput(out, scored=stored.is_scored)) as table:
-        first, status = SPAN * stored.best_trial, run_status(stored.run)
-        for row in stored.every(first):
-            table.add(to_stored_row(row, first))
+        status = run_status(stored.run)
+        for row in stored.rows():
+            table.add(row)
         if not table.count:
             raise InvalidInput(f"run {stored.run_id} ({status}) has no rows to export")
         table.commit()

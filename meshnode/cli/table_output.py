@@ -18,8 +18,8 @@ from meshnode.cli.output_files import OutputFile, publish
 from meshnode.core.host.atomic_files import is_stream
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import ConfigError
-from meshnode.evaluation.stored_row import StoredRow
-from meshnode.evaluation.table_export import FORMULA, error_line, plain
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.table_export import cell_text, csv_cell, error_line, metric_columns, plain
 
 BATCH_ROWS = 5_000
 INPUT, OUTPUT, RUN = "input", "prediction", "run"
@@ -50,11 +50,10 @@ class TableOutput:
             self._spool = self._stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         self.count = 0
 
-    def add(self, row: StoredRow) -> None:
+    def add(self, row: Row) -> None:
         """Append a row."""
         outcome: dict[str, Any] = {"score": row.score} if self._scored else {}
-        outcome |= {f"score.{name}": score for name, score in row.scores.items()}
-        outcome |= {name: value for name in ("feedback", "truncated") if (value := getattr(row, name))}
+        outcome |= metric_columns(row)
         if row.error is not None:
             outcome["error"] = error_line(row)
         groups = {INPUT: _as_fields(INPUT, row.example), OUTPUT: _as_fields(OUTPUT, row.prediction), RUN: outcome}
@@ -104,10 +103,9 @@ class TableOutput:
 
     def _write_csv(self) -> None:
         writer, inputs = csv.writer(self.file), self._fields[INPUT]
-        writer.writerow(name if name in inputs else _escape_formula(name) for name in self._columns())
+        writer.writerow(name if name in inputs else csv_cell(name) for name in self._columns())
         for record in self._records():
-            cells = ((name, _as_text(value) or "") for name, value in record.items())
-            writer.writerow(text if name in inputs else _escape_formula(text) for name, text in cells)
+            writer.writerow(cell_text(value) if name in inputs else csv_cell(value) for name, value in record.items())
 
     def _write_parquet(self) -> None:
         import pyarrow  # type: ignore[import-untyped] # no stubs
@@ -128,25 +126,10 @@ class TableOutput:
         schema = pyarrow.schema(types | dict.fromkeys(as_text, pyarrow.string()))
         with parquet.ParquetWriter(self.file.binary, schema) as writer:
             for batch in self._batches():
-                texts = {name: [_as_text(value) for value in batch[name]] for name in as_text}
+                texts = {name: [cell_text(value) for value in batch[name]] for name in as_text}
                 writer.write_table(pyarrow.table(batch | texts, schema))
 
 
 def _as_fields(name: str, value: Any) -> dict[str, Any]:
     data = plain(value)
     return {} if data is None else data if isinstance(data, dict) else {name: data}
-
-
-def _as_text(value: Any) -> str | None:
-    if value is None:
-        return None
-    return (value.encode(errors="backslashreplace") if isinstance(value, str) else to_json(value)).decode()
-
-
-def _escape_formula(text: str) -> str:
-    if text.startswith(FORMULA):
-        try:
-            float(text)
-        except ValueError:
-            return f"'{text}"
-    return text

@@ -17,7 +17,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget import budget_limit
-from meshnode.evaluation.journal import KIND as EVALUATION
+from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.evaluation.store.copies import Delta, Part
 from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, State

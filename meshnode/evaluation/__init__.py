@@ -9,7 +9,7 @@
     rescoring          scores a stored run again
     row_aggregator     orders rows and tracks progress
     results            the result types
-    journal, store     persist finished rows for resuming
+    run_writer         creates, resumes and ends a run in a `store`; `journal` writes its rows
 
 Guarantees: every example is counted exactly once. A program's exception is one failed row. Infrastructure failures are
 retried elsewhere and never scored. Local and distributed runs give the same rows in the same order. However, an example

@@ -13,8 +13,8 @@ import msgspec
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
-from meshnode.evaluation.journal import REFUSED
 from meshnode.evaluation.results import Progress
+from meshnode.evaluation.run_writer import REFUSED
 
 KEEP_ENDED = 4
 KEEP_ENDED_S = 120.0

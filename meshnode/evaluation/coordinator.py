@@ -27,12 +27,11 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
-from meshnode.evaluation.autosave import autosave_journal
 from meshnode.evaluation.budget import report_wait_reasons, spent_on, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, facts_of, measurement_warnings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
 from meshnode.evaluation.failures import budget_error_in_reply, budget_error_of
-from meshnode.evaluation.journal import Journal, RunJournal, open_journal
+from meshnode.evaluation.journal import Journal, RunJournal
 from meshnode.evaluation.options import NO_METRIC, EvaluateOptions
 from meshnode.evaluation.outage_handler import PROBE, GoodExamples, OutageHandler, nothing_succeeded
 from meshnode.evaluation.pending import PendingExample
@@ -40,6 +39,7 @@ from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request, prepare
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
+from meshnode.evaluation.run_writer import open_run
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import pause_s
 from meshnode.evaluation.scheduler.executor import HostFailure, PlanExecutor
@@ -49,7 +49,6 @@ from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import NAME
-from meshnode.evaluation.stored_row import RowMetadata
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT
@@ -102,21 +101,15 @@ async def run_evaluation(
 ) -> EvaluationResult:
     """Prepare a request, open its run, and evaluate the examples that have no row yet."""
     prepared = await prepare(mesh, program, request, pins)
-    run, runs, metric, state = request.run, request.runs, request.metric, prepared.state
-    more, pinned = prepared.settings, prepared.details.get(PINNED)
-    settings = Settings(**msgspec.structs.asdict(request))
-    async with AsyncExitStack() as stack:
-        if request.keep and run is None and runs is None:
-            run = await stack.enter_async_context(autosave_journal(program, metric=metric, state=state, more=more))
-        opening = open_journal(run, runs, program, metric=metric, state=state, more=more)
-        journal = await stack.enter_async_context(opening)
-        if isinstance(journal, RunJournal):  # a resumed run keeps what it started with
-            settings = replace_in(settings, name=journal.run.settings.get(NAME))
-            state, pinned = state or journal.state, journal.run.settings.get(PINNED)
+    async with open_run(request, prepared) as run, AsyncExitStack() as stack:
+        # A resumed run keeps what it started with.
+        stored, state = (prepared.settings, prepared.state) if run is None else (run.run.settings, run.state)
+        journal: Journal | None = request.run if run is None else RunJournal(run)
+        settings, pinned = Settings(**msgspec.structs.asdict(request)), stored.get(PINNED)
         if pins and settings.pin_variables and pinned is None:
             pinned = await pins.variables()
         run_id = uuid4().hex if journal is None else journal.run_id
-        settings = replace_in(settings, run_id=run_id, state=state, pinned=pinned)
+        settings = replace_in(settings, run_id=run_id, name=stored.get(NAME), state=state, pinned=pinned)
         await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget_usd))
         result = await Evaluation(
             mesh,
@@ -130,7 +123,7 @@ async def run_evaluation(
         ).run()
     for warning in measurement_warnings(result.summary()):
         log.warning(warning)
-    return result
+    return replace_in(result, run=None, save_error=run.save_error) if run is not None and run.save_error else result
 
 
 class Evaluation:
@@ -157,7 +150,6 @@ class Evaluation:
         self._local = local
         self._on_progress = on_progress
         self._journal = run
-        self._keeps_details = bool(getattr(run, "keeps_details", False))
         self._loop = asyncio.get_running_loop()
         self._me = mesh.me.node_id
         starvation_ticks = int(starvation_timeout_s(settings.distributed) / settings.limits.tick_s)
@@ -239,7 +231,7 @@ class Evaluation:
             await self._executor.close()
             await asyncio.gather(*helpers, return_exceptions=True)
             self._scorer.close()
-            if self._keeps_details and not self._settings.predictions:
+            if isinstance(self._journal, RunJournal) and not self._settings.predictions:
                 for row in self._outages.provisional_rows():
                     self._store(row, lambda *_: None)
             if self._settings.run_id:
@@ -252,8 +244,6 @@ class Evaluation:
         result = self.result()
         for name, why in result.unable.items():
             log.warning(f"{name} can't run {self._program!r}, and got no work: {why}")
-        if save_error := getattr(self._journal, "save_error", None):
-            return replace_in(result, run=None, save_error=save_error)
         return result
 
     def stop(self) -> None:
@@ -391,7 +381,7 @@ class Evaluation:
             attempt=send.attempt,
             run_id=settings.run_id,
             lane=settings.lane,
-            accounted=self._keeps_details,
+            accounted=self._journal is not None,
             options=pending.task_options,
             **self._task_context.task_fields() | self._pinned,
         )
@@ -512,12 +502,10 @@ class Evaluation:
         written = partial(then, row, digest)
         if self._journal is None:
             written(None)
-        elif self._keeps_details:
-            seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
-            details = RowMetadata(example=pending.packed, seconds=seconds, at=time.time(), account=account)
-            self._journal.add(row, digest, written, details)  # type: ignore[call-arg]  # see above
         else:
-            self._journal.add(row, digest, written)
+            seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
+            whole = replace_in(row, example=pending.packed, seconds=seconds, at=time.time(), account=account)
+            self._journal.add(whole, digest, written)
 
     def _written(self, row: Row, digest: bytes, error: Exception | None) -> None:
         if error is not None:

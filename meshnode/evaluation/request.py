@@ -114,14 +114,15 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
         require_single_version(mesh.members(), program)
     if request.model is not None and is_new:
         await require_model(mesh, request.model)
-    details: dict[str, Any] = {NAME: request.name, "model": request.model, "limit": request.limit}
+    details: dict[str, Any] = {NAME: request.name, "limit": request.limit}
     details["cache"] = None if request.cache else False
     if pins and is_new and request.pin_variables:
         details[PINNED] = await pins.variables()
     if pins and is_new and state is None and not request.predictions:
         promotion = await pins.promotion(program)
         state, details[PROMOTION] = promotion.state, promotion.version or None
-    return PreparedRun(KIND, program, run_settings(request.metric, state), details, state)
+    identity = run_settings(request.metric, state) | ({} if request.model is None else {"model": request.model})
+    return PreparedRun(KIND, program, identity, details, state)
 
 
 def metric_settings(metric: Metrics) -> dict[str, Any]:

@@ -6,21 +6,21 @@ import time
 from base64 import b64encode
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
 from meshnode.core.serialization import unpack
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
+from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
-from meshnode.evaluation.journal import KIND, METRICS, PAGE, metric_settings, user_at_host
 from meshnode.evaluation.metric_results import Metrics, measure, resolve
+from meshnode.evaluation.request import KIND, METRICS, PreparedRun, metric_settings
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
+from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.store.pruning import AUTOSAVED
-from meshnode.evaluation.store.run_liveness import RunHeartbeat
 from meshnode.evaluation.store.runs import NAME, Finished, Run, Runs
+from meshnode.evaluation.store.trial_rows import PAGE
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.tasks.result import TaskError
 
@@ -63,28 +63,22 @@ def rescore(
         raise InvalidInput(f"run {source.run_id} is of kind {source.kind!r}; only evaluations can be rescored")
     dropped = (METRICS, NAME, AUTOSAVED, "detached")
     settings = {key: value for key, value in source.settings.items() if key not in dropped}
-    settings |= {**metric_settings(metrics), "by": user_at_host(), "rescored_from": source.run_id}
-    run = store.create_run(source.program, settings=settings | ({NAME: name} if name else {}))
-    heartbeat, writer = RunHeartbeat(store, run.run_id), _Writer(store, run.run_id)
-    try:
-        if state is not None:
-            store.checkpoint(run.run_id, 0, state)
-        spent, used_up = None, None
+    settings |= {**metric_settings(metrics), "rescored_from": source.run_id}
+    with OpenRun(store, PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)) as run:
+        writer, spent, used_up = _Writer(run), None, None
         try:
-            spent = score(writer.inputs(rows), writer.take)
-        except BudgetUsedUp as error:
-            if not writer.done:
-                raise
-            used_up = error
-        result = writer.finish(source, is_whole=used_up is None)
+            try:
+                spent = score(writer.inputs(rows), writer.take)
+            except BudgetUsedUp as error:
+                if not writer.done:
+                    raise
+                used_up = error
+            result = writer.finish(source, is_whole=used_up is None)
+        except BaseException:
+            run.discard()
+            raise
         result = replace(result, spent=spent, name=name, model=settings.get("model"))
-    except BaseException:
-        heartbeat.end()
-        with suppress(MeshError):  # do not mask the original error
-            store.delete_run(run.run_id)
-        raise
-    heartbeat.end()
-    store.end_run(run.run_id, "done" if result.complete else "stopped", result.summary())
+        run.end_with(result)
     if used_up is not None:
         raise BudgetUsedUp(f"{used_up}; the first {writer.done:,} rows are stored as run {run.run_id}") from None
     return result
@@ -93,9 +87,8 @@ def rescore(
 class _Writer:
     """Feeds stored rows to a scorer, and stores them with their new scores. The two may run in different threads."""
 
-    def __init__(self, store: Runs, run_id: str) -> None:
-        self._store = store
-        self._run_id = run_id
+    def __init__(self, run: OpenRun) -> None:
+        self._run = run
         self._pending: deque[tuple[Finished, bool]] = deque()  # (row, whether it has a prediction to score)
         self._batch: list[Finished] = []
         self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
@@ -125,16 +118,18 @@ class _Writer:
     def finish(self, source: Run, *, is_whole: bool) -> EvaluationResult:
         for finished, _ in self._pending if is_whole else ():
             self._add(finished)
-        self._store.add_finished(self._run_id, self._batch)
+        self._run.add(self._batch)
         complete = is_whole and source.state == "done"
-        result = self._rows.result(time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=self._run_id)
+        result = self._rows.result(
+            time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=self._run.run_id
+        )
         return replace(result, cost_usd=(source.summary or {}).get("cost_usd"))  # of the predictions
 
     def _add(self, finished: Finished) -> None:
-        row = replace(to_row(finished, 0, with_prediction=False), index=self._rows.done)  # the source may have gaps
+        row = replace(to_row(finished, with_prediction=False), index=self._rows.done)  # the source may have gaps
         self._rows.statistics.conditions.add(row.facts or ())
         self._rows.accept(row, finished.digest)
         self._batch.append(finished)
         if len(self._batch) >= PAGE:
-            self._store.add_finished(self._run_id, self._batch)
+            self._run.add(self._batch)
             self._batch = []

@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from meshnode.account import Account
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.evaluation.table_export import plain as plain
@@ -27,6 +28,9 @@ class Row(msgspec.Struct, frozen=True):
     the metric if the node computed it. scores: all scores by name, if there are several. feedback: the metrics'
     reasons. failed_metrics: further metrics that raised. truncated: a response hit its token limit. uses: its model
     usage, if the run is stored. facts: the conditions that no earlier row used; None if they were not recorded.
+
+    Only the rows of a stored run (`meshnode.runs`) have these. example: the input; None if the first release stored
+    it. at: the Unix time of completion. account: its model usage and steps.
     """
 
     index: int
@@ -41,6 +45,9 @@ class Row(msgspec.Struct, frozen=True):
     truncated: bool = False
     uses: Sequence[Use] = ()
     facts: tuple[Fact, ...] | None = None
+    example: Any = None
+    at: float = 0.0
+    account: Account | None = None
 
     def with_details(self, details: Scores | None) -> Row:
         """Return the row with its metrics' further scores and feedback."""

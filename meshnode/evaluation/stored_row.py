@@ -7,10 +7,11 @@ and extra fields from newer ones are ignored.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from operator import attrgetter
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from channels.text import readable
 from meshnode.account import Account
@@ -26,12 +27,8 @@ from meshnode.programs.tasks.observation import Fact
 ANSWER = "answer"  # the field that built-in metrics compare
 
 
-class RowMetadata(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
-    """A row's metadata.
-
-    example: the packed example. seconds: time in the program and metric. at: Unix time of completion. account: its
-    model usage and steps. The other fields are those of `Row`.
-    """
+class _Details(msgspec.Struct, array_like=True, frozen=True):
+    """The stored order of the other fields of `Row`. To store another one, append it here. example: packed."""
 
     example: bytes = b""
     seconds: float = 0.0
@@ -48,56 +45,47 @@ class _Outcome(msgspec.Struct, array_like=True, frozen=True):
     prediction: bytes
     node: str
     error: TaskError | None = None
-    details: RowMetadata = RowMetadata()
+    details: _Details = _Details()
 
 
-class StoredRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A fully decoded stored row. `example` is None if it was not stored, as in the first release."""
+StoredRow = Row  # its name in earlier releases
 
-    index: int
-    score: float
-    example: Any = None
-    prediction: Any = None
-    error: TaskError | None = None
-    node: str = ""
-    seconds: float = 0.0
-    at: float = 0.0
-    account: Account | None = None
-    scores: dict[str, float] = {}
-    feedback: str = ""
-    truncated: bool = False
-
-
+_get_details = attrgetter(*_Details.__struct_fields__)
 _NO_PREDICTION = pack(None)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Outcome).decode
 
 
-def to_finished(row: Row, digest: bytes, first: int, details: RowMetadata) -> Finished:
-    """Encode a row for the store. `first` is this evaluation's index offset within the run."""
-    details = replace(_with_scores(details, row), truncated=row.truncated, facts=row.facts)
+def to_finished(row: Row, digest: bytes) -> Finished:
+    """Encode a row for the store. An `example` of type bytes is already packed."""
+    example = b"" if row.example is None else row.example if isinstance(row.example, bytes) else pack(row.example)
+    details = _Details(*_get_details(replace(row, example=example, feedback=readable(row.feedback))))
     outcome = _Outcome(pack(row.prediction), row.node, row.error, details)
-    return Finished(first + row.index, digest, row.score, row.error is not None, _encode(outcome))
+    return Finished(row.index, digest, row.score, row.error is not None, _encode(outcome))
 
 
-def to_row(finished: Finished, first: int, *, with_prediction: bool = True) -> Row:
-    """Decode only the result, for resuming."""
+def to_row(finished: Finished, _first: int = 0, *, with_prediction: bool = True) -> Row:
+    """Decode a row as its evaluation returned it. Raises if it cannot be read."""
+    row = _packed_row(finished)
+    prediction = unpack(row.prediction) if with_prediction else None
+    return replace(row, prediction=prediction, example=None, at=0.0, account=None)
+
+
+def to_stored_row(finished: Finished) -> Row:
+    """Decode a whole row. Unreadable values become placeholders, so that other rows can still be shown."""
+    try:
+        row = _packed_row(finished)
+    except UNDECODABLE:
+        return _forward_row(finished)
+    return replace(row, example=_read(row.example), prediction=_read(row.prediction))
+
+
+def _packed_row(finished: Finished) -> Row:
+    """Decode a row, leaving its example and prediction packed."""
     outcome = _decode(finished.outcome)
-    details = outcome.details
-    return Row(
-        finished.index - first,
-        finished.score,
-        unpack(outcome.prediction) if with_prediction else None,
-        outcome.error,
-        outcome.node,
-        details.seconds,
-        scores=details.scores,
-        feedback=details.feedback,
-        failed_metrics=details.failed_metrics,
-        truncated=details.truncated,
-        uses=() if details.account is None else details.account.uses,
-        facts=details.facts,
-    )
+    uses = () if outcome.details.account is None else outcome.details.account.uses
+    details = asdict(outcome.details)
+    return Row(finished.index, finished.score, outcome.prediction, outcome.error, outcome.node, uses=uses, **details)
 
 
 def packed_values(finished: Finished) -> tuple[bytes, bytes | None]:
@@ -109,7 +97,9 @@ def packed_values(finished: Finished) -> tuple[bytes, bytes | None]:
 def with_scores(finished: Finished, scored: Row) -> Finished:
     """Return a stored row with the scores, feedback and error of `scored`."""
     outcome = _decode(finished.outcome)
-    outcome = replace(outcome, error=scored.error, details=_with_scores(outcome.details, scored))
+    feedback = readable(scored.feedback)
+    details = replace(outcome.details, scores=scored.scores, feedback=feedback, failed_metrics=scored.failed_metrics)
+    outcome = replace(outcome, error=scored.error, details=details)
     return replace(finished, score=scored.score, failed=scored.error is not None, outcome=_encode(outcome))
 
 
@@ -119,50 +109,22 @@ def with_account(finished: Finished, account: Account) -> Finished:
     return replace(finished, outcome=_encode(replace(outcome, details=replace(outcome.details, account=account))))
 
 
-def _with_scores(details: RowMetadata, row: Row) -> RowMetadata:
-    feedback = readable(row.feedback)
-    return replace(details, scores=row.scores, feedback=feedback, failed_metrics=row.failed_metrics)
-
-
-def to_stored_row(finished: Finished, first: int = 0) -> StoredRow:
-    """Decode a whole row. Unreadable values become placeholders, so that other rows can still be shown."""
-    try:
-        outcome = _decode(finished.outcome)
-    except UNDECODABLE:
-        return _forward_row(finished, first)
-    details = outcome.details
-    return StoredRow(
-        index=finished.index - first,
-        score=finished.score,
-        example=_read(details.example),
-        prediction=_read(outcome.prediction),
-        error=outcome.error,
-        node=outcome.node,
-        seconds=details.seconds,
-        at=details.at,
-        account=details.account,
-        scores=details.scores,
-        feedback=details.feedback,
-        truncated=details.truncated,
-    )
-
-
 def account_of(finished: Finished) -> Account | None:
     """Return a row's model usage and steps without decoding its values."""
     try:
         return _decode(finished.outcome).details.account
     except UNDECODABLE:
-        return _forward_row(finished, 0).account
+        return _forward_row(finished).account
 
 
-def _forward_row(finished: Finished, first: int) -> StoredRow:
+def _forward_row(finished: Finished) -> Row:
     """Decode a row stored by a named DSPy run, or return a placeholder if that fails too."""
-    index, score = finished.index - first, finished.score
+    index, score = finished.index, finished.score
     try:
         inputs, prediction, account = read_forward(finished.outcome)
     except (MeshError, AttributeError, LookupError, TypeError, ValueError):
-        return StoredRow(index=index, score=score, prediction="<can't be read: unknown row format>")
-    return StoredRow(index=index, score=score, example=inputs, prediction=prediction, account=account)
+        return Row(index=index, score=score, prediction="<can't be read: unknown row format>")
+    return Row(index=index, score=score, example=inputs, prediction=prediction, account=account)
 
 
 def _read(packed: bytes) -> Any:

@@ -24,17 +24,33 @@ def plain(value: Any) -> Any:
 
 def columns_of(row: Any) -> dict[str, Any]:
     """Flatten a row into its own fields plus `input.NAME` and `prediction.NAME` columns."""
-    data: dict[str, Any] = {
-        "index": row.index,
-        "score": row.score,
-        "error": error_line(row),
-        "node": row.node,
-    }
-    if (seconds := getattr(row, "seconds", None)) is not None:
-        data["seconds"] = round(seconds, 6)
-    data |= _spread("score", row.scores) if row.scores else {}
-    data |= {name: value for name in ("feedback", "truncated") if (value := getattr(row, name))}
-    return data | _spread("input", getattr(row, "example", None)) | _spread("prediction", row.prediction)
+    data = {"index": row.index, "score": row.score, "error": error_line(row), "node": row.node}
+    data |= {"seconds": round(row.seconds, 6), **metric_columns(row)}
+    return data | _spread("input", row.example) | _spread("prediction", row.prediction)
+
+
+def metric_columns(row: Any) -> dict[str, Any]:
+    """Return the optional columns that every table of rows has: `score.NAME`, `feedback` and `truncated`."""
+    optional = {name: value for name in ("feedback", "truncated") if (value := getattr(row, name))}
+    return {f"score.{name}": score for name, score in row.scores.items()} | optional
+
+
+def cell_text(value: Any) -> str | None:
+    """Format a JSON value for a text column: a string as it is, and anything else as JSON."""
+    if value is None:
+        return None
+    return (value.encode(errors="backslashreplace") if isinstance(value, str) else to_json(value)).decode()
+
+
+def csv_cell(value: Any) -> str:
+    """Format a CSV cell. Text that a spreadsheet would execute gets an apostrophe, its text marker; numbers do not."""
+    text = cell_text(value) or ""
+    if text.startswith(FORMULA):
+        try:
+            float(text)
+        except ValueError:
+            return f"'{text}"
+    return text
 
 
 def error_line(row: Any) -> str | None:
@@ -71,10 +87,7 @@ def frame(rows: Iterable[Any]) -> Any:
 
 
 class CsvLines:
-    """Formats rows as CSV. The first row defines the columns; later extra fields go into `more`.
-
-    Strings that look like formulas get a leading apostrophe, which spreadsheets treat as a text marker.
-    """
+    """Formats rows as CSV. The first row defines the columns; later extra fields go into `more`."""
 
     def __init__(self) -> None:
         self._names: list[str] | None = None
@@ -88,7 +101,8 @@ class CsvLines:
             self._names = list(data)
             self._writer.writerow([*self._names, "more"])
         more = {name: value for name, value in data.items() if name not in self._names}
-        self._writer.writerow([*(_cell(data.get(name)) for name in self._names), _cell(more or None)])
+        values = [*map(data.get, self._names), more or None]
+        self._writer.writerow(value if isinstance(value, int | float) else csv_cell(value) for value in values)
         written = self._buffer.getvalue()
         self._buffer.seek(0)
         self._buffer.truncate()
@@ -111,13 +125,6 @@ def _spread(name: str, value: Any) -> dict[str, Any]:
         return {}
     data = plain(value)
     return {f"{name}.{key}": one for key, one in data.items()} if isinstance(data, dict) else {name: data}
-
-
-def _cell(value: Any) -> Any:
-    if value is None or isinstance(value, int | float):
-        return "" if value is None else value
-    text = value if isinstance(value, str) else to_json(value).decode()
-    return f"'{text}" if text.startswith(FORMULA) else text
 
 
 def _array_or_repr(value: Any) -> Any:

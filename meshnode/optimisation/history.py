@@ -1,7 +1,7 @@
 """Persists an optimisation run for display and resumption.
 
     settings      the run's options, which must match on resume
-    finished      each finished example; trial n has the rows from n * SPAN on
+    finished      each finished example, by trial
     metrics       "score" per trial (its number is the step), and "best" on each improvement
     checkpoints   periodic snapshots of all finished trials, with their states
 
@@ -11,19 +11,18 @@ After SIGKILL, checkpointed trials are reused, later ones are rebuilt from their
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from meshnode.errors import InvalidInput
-from meshnode.evaluation.journal import SPAN, Journal, RunJournal, user_at_host
-from meshnode.evaluation.pinning import PINNED
-from meshnode.evaluation.results import EvaluationResult, Row
-from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
-from meshnode.evaluation.store.runs import Run, RunReader, Runs, RunWriter, State, resolve_run
+from meshnode.evaluation.journal import Journal, RunJournal
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.store.runs import RunReader, State
+from meshnode.evaluation.store.trial_rows import TrialRows
 from meshnode.evaluation.stored_row import to_row
 from meshnode.optimisation.search_space import Trial, best_of
 
@@ -34,45 +33,34 @@ _decode = msgspec.json.Decoder(list[Trial]).decode
 
 
 class History:
-    """Persists one optimisation run. `known` holds the trials of its last checkpoint, by number."""
+    """Persists the trials of an open run. `known` holds those of its last checkpoint, by number.
 
-    def __init__(
-        self, runs: RunWriter, run: Run, known: Mapping[int, Trial], scores: Mapping[int, float], every: int
-    ) -> None:
+    every: the number of trials between two checkpoints. The constructor blocks.
+    """
+
+    def __init__(self, run: OpenRun, every: int) -> None:
+        store = run.resumed_from
+        scores = {} if store is None else {one.step: one.value for one in store.load_history(run.run_id, "score")}
         self.run_id = run.run_id
-        self.known = known
-        self.pinned: Mapping[str, Any] | None = run.settings.get(PINNED)
-        self._runs = runs
+        self.known = {} if store is None else {trial.number: trial for trial in load_trials(store, run.run_id)}
+        self._runs = run.store
         self._run = run
         self._every = every
         self._recorded = set(scores)  # trials whose score is stored
         self._best = max(scores.values(), default=-1.0)
-        self._checkpointed = len(known)
-        self._heartbeat = RunHeartbeat(runs, run.run_id)
+        self._checkpointed = len(self.known)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
 
-    @property
-    def save_error(self) -> str | None:
-        """Always None: a failed write raises."""
-        return None
-
-    def journal(self, number: int) -> Journal | None:
+    def journal(self, number: int) -> Journal:
         """Return the journal for a trial's rows."""
-        return RunJournal(self._runs, self._run, first=number * SPAN, end=leave_run_open)
+        return RunJournal(self._run, number)
 
     async def rows_with_conditions(self, number: int) -> list[Row]:
         """Return a stored trial's first row, and the others that record conditions."""
 
         def read() -> list[Row]:
-            found: list[Row] = []
-            first, after = number * SPAN, number * SPAN - 1
-            while page := [
-                one for one in self._runs.load_finished(self.run_id, after=after) if one.index < first + SPAN
-            ]:
-                rows = (to_row(one, first, with_prediction=False) for one in page)
-                found += [row for row in rows if row.facts or not row.index]
-                after = page[-1].index
-            return found
+            rows = (to_row(one, with_prediction=False) for one in TrialRows(self.run_id, number).rows(self._runs))
+            return [row for row in rows if row.facts or not row.index]
 
         return await asyncio.get_running_loop().run_in_executor(self._thread, read)
 
@@ -100,7 +88,6 @@ class History:
         self._checkpointed = len(done)
 
     def _end(self, state: State, done: list[Trial], mixed: Sequence[str]) -> None:
-        self._heartbeat.end()
         if len(done) > self._checkpointed:
             self._checkpoint(done)
         summary: dict[str, Any] | None = None
@@ -110,39 +97,10 @@ class History:
             summary = {"score": best.score, "base_score": base, "best": best.number, "trials": len(done)}
             summary["state"] = best.candidate.state
             summary |= {"mixed": list(mixed)} if mixed else {}
-        self._runs.end_run(self.run_id, state, summary)
-
-
-def begin(runs: Runs, program: str, settings: Mapping[str, Any], *, every: int) -> History:
-    """Create a run. Blocks; raises StorageError."""
-    return History(
-        runs, runs.create_run(program, kind=KIND, settings={**settings, "by": user_at_host()}), {}, {}, every
-    )
-
-
-def resume(runs: Runs, run_id: str, program: str, settings: Mapping[str, Any], *, every: int) -> History:
-    """Resume a run. Blocks. Raises StorageError, or InvalidInput if it is unknown or its settings differ."""
-    run = resolve_run(runs, run_id)
-    run_id = run.run_id
-    if run.kind != KIND:
-        raise InvalidInput(f"run {run_id} is an {run.kind}; resume it with the command that started it")
-    now = msgspec.json.decode(msgspec.json.encode({"program": program, **settings}))
-    for name, before in {"program": run.program, **run.settings}.items():
-        # The budget and the owner may change on resume.
-        if name != "budget" and name in now and now[name] != before:
-            raise InvalidInput(
-                f"run {run_id} has {name} {before!r}, not {now[name]!r}; resume it with its original settings"
-            )
-    claim_run(runs, run_id)
-    scores = {point.step: point.value for point in runs.load_history(run_id, "score")}
-    return History(runs, run, {trial.number: trial for trial in load_trials(runs, run_id)}, scores, every)
+        self._run.end(state, summary)
 
 
 def load_trials(runs: RunReader, run_id: str) -> list[Trial]:
     """The trials of the last checkpoint, in order of their numbers. Blocks."""
     checkpoint = runs.load_checkpoint(run_id)
     return sorted(_decode(checkpoint.state), key=lambda trial: trial.number) if checkpoint is not None else []
-
-
-def leave_run_open(_: EvaluationResult | None) -> None:
-    """Do nothing: the run stays open when a trial ends."""

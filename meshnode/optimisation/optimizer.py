@@ -27,10 +27,10 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.outage_handler import GoodExample, GoodExamples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
+from meshnode.evaluation.run_writer import open_run
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
-from meshnode.optimisation.autosave import open_history
 from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
 from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
@@ -55,18 +55,18 @@ async def run_optimisation(
 ) -> OptimisationResult:
     """Prepare a request, open its run, and try the candidates that have no score yet."""
     search = await prepare(mesh, program, examples, request, pins)
-    settings = search.run.settings if request.run is None else search.run.identity
-    opening = open_history(
-        request.run, request.runs, program, settings, every=request.checkpoint_every, keep=request.keep
-    )
-    async with opening as history:
-        if request.on_run is not None and history is not None:
-            request.on_run(history.run_id)
-        pinned = search.run.details.get(PINNED) if history is None else history.pinned
+    async with open_run(request, search.run) as run:
+        history = None if run is None else await asyncio.to_thread(History, run, request.checkpoint_every)
+        if request.on_run is not None and run is not None:
+            request.on_run(run.run_id)
+        pinned = (search.run.settings if run is None else run.run.settings).get(PINNED)
         if pins and request.pin_variables and pinned is None:
             pinned = await pins.variables()
         optimizer = Optimizer(mesh, program, search.examples, search.space, request, history, pinned=pinned)
-        return await optimizer.run(search.strategy)
+        result = await optimizer.run(search.strategy)
+    if run is not None and run.save_error:
+        return msgspec.structs.replace(result, run=None, save_error=run.save_error)
+    return result
 
 
 HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
@@ -152,8 +152,7 @@ class Optimizer:
             examples=len(self._examples),
             evaluated=self._evaluated,
             seconds=asyncio.get_running_loop().time() - self._started,
-            run=None if self._history is None or self._history.save_error else self._history.run_id,
-            save_error=None if self._history is None else self._history.save_error,
+            run=None if self._history is None else self._history.run_id,
             complete=self._budget_error is None,
             spent=self._spent,
             mixed=self._mixed(),

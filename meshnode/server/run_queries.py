@@ -18,13 +18,13 @@ from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.conditions import labelled
-from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import read_records
 from meshnode.evaluation.store.run_liveness import resume_hint, run_status
 from meshnode.evaluation.store.runs import LAST, MESH, NAME, Finished, Run, RunReader, Runs, all_runs, no_such_run
-from meshnode.evaluation.stored_row import StoredRow, split, to_stored_row
+from meshnode.evaluation.store.trial_rows import TrialRows
+from meshnode.evaluation.stored_row import split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimisation.parameter_importance import importance_of
@@ -113,8 +113,8 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
 
 def scores(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[Any]]:
     """Return all row indexes and scores as columns. Failed rows are also listed in `failed`."""
-    with _run(params, meshes) as run:
-        found = run.scores(trial=_trial(params))
+    with _trial(params, meshes) as (store, trial):
+        found = trial.scores(store)
     return {
         "index": [one.index for one in found],
         "score": [round(one.score, 4) for one in found],
@@ -125,11 +125,8 @@ def scores(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[A
 def rows(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any]]:
     """Return rows by index, in the requested order."""
     wanted = [int(one) for one in params.get("at", "").split(",") if one.isdecimal()][:MAX_ROWS]
-    first = _trial(params) * SPAN
-    with _run(params, meshes) as run:
-        found = {row.index - first: row for row in run.finished([first + index for index in wanted])}
-    render = _whole if "whole" in params else _brief
-    return [render(found[index], first) for index in wanted if index in found]
+    with _trial(params, meshes) as (store, trial):
+        return list(map(_whole if "whole" in params else _brief, trial.select(store, wanted)))
 
 
 def search(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[int]]:
@@ -138,14 +135,13 @@ def search(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[i
     if not text:
         raise InvalidInput("text: a search term is required")
     needle, is_ascii = text.encode(), text.isascii()
-    first = _trial(params) * SPAN
     found: list[int] = []
-    with _run(params, meshes) as run:
-        for row in run.every(first):
+    with _trial(params, meshes) as (store, trial):
+        for row in trial.rows(store):
             # Serialized strings are UTF-8, and searching the bytes is much faster than decoding them.
             held = row.outcome.lower()
             if needle in held or (not is_ascii and text in held.decode("utf-8", "ignore").lower()):
-                found.append(row.index - first)
+                found.append(row.index)
     return {"index": found}
 
 
@@ -194,11 +190,11 @@ def _run_summary(run: Run) -> dict[str, Any]:
     }
 
 
-def _brief(row: Finished, first: int) -> dict[str, Any]:
-    data: dict[str, Any] = {"index": row.index - first, "score": row.score, "failed": row.failed}
+def _brief(row: Finished) -> dict[str, Any]:
+    data: dict[str, Any] = {"index": row.index, "score": row.score, "failed": row.failed}
     if len(row.outcome) > HEAVY_BYTES:
         return {**data, "output": f"{len(row.outcome) / (1 << 20):.0f} MiB; open the row to see its beginning"}
-    stored = to_stored_row(row, first)
+    stored = to_stored_row(row)
     error = error_line(stored)
     inputs, wanted, outputs = split(stored.example, stored.prediction)
     return {
@@ -223,8 +219,8 @@ def _isolated(fields: Any) -> Any:
     }
 
 
-def _whole(row: Finished, first: int) -> dict[str, Any]:
-    stored: StoredRow = to_stored_row(row, first)
+def _whole(row: Finished) -> dict[str, Any]:
+    stored = to_stored_row(row)
     error, account = stored.error, stored.account or Account()
     return {
         "index": stored.index,
@@ -293,8 +289,11 @@ def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
     raise no_such_run(run_id, _visible_runs(store, meshes, 5))
 
 
-def _trial(params: Mapping[str, str]) -> int:
-    return _number(params, "trial", 0, 0, 1_000_000)
+@contextmanager
+def _trial(params: Mapping[str, str], meshes: Meshes) -> Iterator[tuple[Runs, TrialRows]]:
+    with _store() as store:
+        run = _find(store, params["run"], meshes)
+        yield store, TrialRows(run.run_id, _number(params, "trial", run.best_trial, 0, 1_000_000))
 
 
 def _number(params: Mapping[str, str], name: str, default: int, least: int, most: int) -> int:

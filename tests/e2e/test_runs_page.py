@@ -5,6 +5,7 @@ import shutil
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
@@ -12,7 +13,7 @@ from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.store import open_runs
 from meshnode.evaluation.store.run_owner import OWNER_KEY
 from meshnode.evaluation.store.runs import Finished
-from meshnode.evaluation.stored_row import RowMetadata, to_finished
+from meshnode.evaluation.stored_row import to_finished
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
 from tests.e2e.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
@@ -35,9 +36,7 @@ def store_run(store, name, *, right, state):
         answer = MARKUP if index == 5 else str(index) if score else "no idea"
         row = Row(index, 0.0 if error else score, None if error else {"answer": answer}, error, "node-1")
         total += row.score
-        rows.append(
-            to_finished(row, hashlib.sha256(example).digest()[:16], 0, RowMetadata(example=example, seconds=0.5))
-        )
+        rows.append(to_finished(replace(row, example=example, seconds=0.5), hashlib.sha256(example).digest()[:16]))
     store.add_finished(name, rows)
     summary = {"score": round(100 * total / ROWS, 2), "examples": ROWS, "failed": 1, "seconds": 2.0}
     store.end_run(name, "done", summary)
@@ -60,7 +59,7 @@ def address(tmp_path_factory, browser):  # noqa: F811
         store.create_run(program, settings={"metric": metric}, run_id=name)
         held = pack(example)
         row = Row(0, 0.0, {"answer": "2"}, None, "node-1")
-        store.add_finished(name, [to_finished(row, hashlib.sha256(held).digest()[:16], 0, RowMetadata(example=held))])
+        store.add_finished(name, [to_finished(replace(row, example=held), hashlib.sha256(held).digest()[:16])])
         store.end_run(name, "done", {"score": 0.0, "examples": 1, "failed": 0, "seconds": 1.0})
     # The row format of 07a5279, without example or duration.
     store.create_run("old", run_id="old")

@@ -5,7 +5,7 @@ from meshnode import account, usage
 from meshnode.account import MAX_STEP_BYTES, MAX_STEPS, Account, AccountRecorder
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.stored_row import RowMetadata, to_finished
+from meshnode.evaluation.stored_row import to_finished
 from meshnode.runs import load
 from meshnode.server.run_queries import rows
 from meshnode.usage import Use
@@ -86,7 +86,7 @@ def test_row_costs_use_list_prices(tmp_path, monkeypatch):
     record = Account([Use("openai/gpt-4o", 1, prompt_tokens=1_000_000), Use("mine", 1, prompt_tokens=5)])
     store = open_runs(f"file://{tmp_path}")
     store.create_run("qa", run_id="one")
-    store.add_finished("one", [to_finished(Row(0, 1.0), b"d", 0, RowMetadata(account=record))])
+    store.add_finished("one", [to_finished(Row(0, 1.0, account=record), b"d")])
     ((known, unknown),) = (row["models"] for row in rows({"run": "one", "at": "0", "whole": "1"}))
     assert known["cost_usd"] > 1
     assert unknown["cost_usd"] is None

@@ -38,7 +38,7 @@ class Autosave(RunWriter):
         self._bytes = 0
         self._error: Exception | None = None
         self._lost: str | None = None  # the reason why writes were dropped for good
-        self._has_rows = self._is_closed = False
+        self._is_closed = False
 
     @property
     def problem(self) -> str | None:
@@ -81,7 +81,6 @@ class Autosave(RunWriter):
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
         """Store finished rows."""
-        self._has_rows = True
         self._write(lambda store: store.add_finished(run_id, rows), sum(len(row.outcome) + _ROW_BYTES for row in rows))
 
     def load_run(self, run_id: str) -> Run:
@@ -94,11 +93,13 @@ class Autosave(RunWriter):
         with self._lock:
             return self._readable().load_finished(run_id, after=after, limit=limit)
 
-    def close(self, *, rejected: bool = False) -> None:
-        """Prune old runs and close the store once all writes are done. rejected: delete the run if it has no rows."""
+    def delete_run(self, run_id: str) -> None:
+        """Delete the run."""
+        self._write(lambda store: store.delete_run(run_id))
+
+    def close(self) -> None:
+        """Prune old runs and close the store once all writes are done."""
         with self._lock:
-            if rejected and not self._has_rows:
-                self._write(lambda store: store.delete_run(self._run_id))
             self._is_closed = True
             if self._error is None:
                 self._flush()

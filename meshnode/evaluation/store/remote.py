@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Any, TypeAlias, TypeVar
@@ -87,9 +88,10 @@ def read_records(store: RunReader, run: Run, params: Mapping[str, str]) -> Any:
             head = store.load_finished(run_id, after=after, limit=1)
             return head and store.load_scores(run_id, first=head[0].index, last=head[0].index + PAGE_SCORES - 1)
         case "rows" if "at" in params:
-            return _page(store.load_rows(run_id, [_index(text) for text in params["at"].split(",")[:PAGE_ROWS]]))
+            wanted = sorted({_index(text) for text in params["at"].split(",")[:PAGE_ROWS]})
+            return _page(lambda last, count: _next_selected(store, run_id, wanted, last, count), -1)
         case "rows":
-            return _page(store.load_finished(run_id, after=after, limit=PAGE_ROWS))
+            return _page(lambda last, count: store.load_finished(run_id, after=last, limit=count), after)
     raise InvalidInput("kind: must be run, history, checkpoint, scores or rows")
 
 
@@ -121,10 +123,24 @@ def _index(text: str) -> int:
     return int(text)
 
 
-def _page(rows: list[Finished]) -> list[Finished]:
-    size = 0
-    for count, row in enumerate(rows):
-        size += len(row.outcome)
-        if count and size > PAGE_BYTES:
-            return rows[:count]
+def _next_selected(store: RunReader, run_id: str, wanted: list[int], after: int, count: int) -> list[Finished]:
+    """Return up to `count` of the wanted rows after an index; none only if none is left."""
+    for at in range(bisect_right(wanted, after), len(wanted), count):
+        if found := store.load_rows(run_id, wanted[at : at + count]):
+            return found
+    return []
+
+
+def _page(load: Callable[[int, int], list[Finished]], after: int) -> list[Finished]:
+    """Fill a page from `load(after, count)`. Batches are sized by the rows so far, so few are read in vain."""
+    rows: list[Finished] = []
+    size, count = 0, 1
+    while count > 0 and (batch := load(after, count)):
+        for row in batch:
+            size += len(row.outcome)
+            if rows and size > PAGE_BYTES:
+                return rows
+            rows.append(row)
+        after = batch[-1].index
+        count = min(8 * count, PAGE_ROWS - len(rows), (PAGE_BYTES - size) * len(rows) // max(size, 1))
     return rows

@@ -12,16 +12,15 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.errors import MeshError
-from meshnode.evaluation.autosave import autosave_settings
 from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.dataset import digest_of, fields_of
-from meshnode.evaluation.journal import run_settings
 from meshnode.evaluation.metric_results import measure
+from meshnode.evaluation.request import KIND, PreparedRun, run_settings
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.row_aggregator import RowAggregator
-from meshnode.evaluation.store.buffered_writer import Autosave
+from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.store.runs import MESH, NAME
-from meshnode.evaluation.stored_row import RowMetadata, to_finished
+from meshnode.evaluation.stored_row import to_finished
 from meshnode.evaluation.table_export import plain
 from meshnode.integrations.dspy.compiled_state import state_of
 from meshnode.integrations.dspy.proxy import program_of
@@ -42,8 +41,7 @@ class EvaluationRecord:
         self._state: bytes | None = None
         with suppress(MeshError, AttributeError):  # not serializable, or a plain function
             self._state = state_of(program)
-        self._settings = {MESH: mesh_id, **run_settings(metric, self._state), **autosave_settings()}
-        self._settings |= {NAME: name} if name else {}
+        self._settings = {MESH: mesh_id, **run_settings(metric, self._state), **({NAME: name} if name else {})}
         self._name = getattr(metric, "__name__", "metric")
         self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
 
@@ -55,20 +53,19 @@ class EvaluationRecord:
             row = self._scored(index, *scored) if scored else Row(index, 0.0, error=_FAILED)
             packed = pack(_serializable(example))
             self._rows.accept(row, digest_of(packed))
-            metadata = RowMetadata(example=packed, at=time.time())
-            rows.append(to_finished(replace(row, facts=() if index else facts), digest_of(packed), 0, metadata))
-        store = Autosave()
-        run_id = store.create_run(self._program, settings=self._settings).run_id
-        result = self._rows.result(time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run_id)
-        summary = replace(result, nodes={}, truncated=min(self.observer.truncated, len(rows))).summary()
-        if self._state is not None:
-            store.checkpoint(run_id, 0, self._state)
-        store.add_finished(run_id, rows)
-        store.end_run(run_id, "done" if complete else "stopped", summary)
-        store.close()
-        for warning in filter(None, [*measurement_warnings(summary), store.problem]):
+            whole = replace(row, facts=() if index else facts, example=packed, at=time.time())
+            rows.append(to_finished(whole, digest_of(packed)))
+        prepared = PreparedRun(KIND, self._program, self._settings, state=self._state)
+        with OpenRun(None, prepared, durability="background") as run:
+            result = self._rows.result(
+                time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run.run_id
+            )
+            result = replace(result, nodes={}, truncated=min(self.observer.truncated, len(rows)))
+            run.add(rows)
+            run.end_with(result)
+        for warning in filter(None, [*measurement_warnings(result.summary()), run.save_error]):
             log.warning(warning)
-        return run_id
+        return run.run_id
 
     def _scored(self, index: int, prediction: Any, result: Any) -> Row:
         row = Row(index, 0.0, _serializable(prediction))

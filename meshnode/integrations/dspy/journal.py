@@ -14,15 +14,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
-from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
-from meshnode.evaluation.store.runs import Finished
+from meshnode.evaluation.request import PreparedRun
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.store.runs import Finished, check_run_id
+from meshnode.evaluation.store.trial_rows import all_rows
 from meshnode.programs.tasks.result import TaskError
-
-PAGE = 500
 
 
 def key_of(example: bytes, state: bytes) -> bytes:
@@ -40,7 +39,7 @@ class ForwardJournal:
     """
 
     def __init__(self, run: str, runs: str | None = None) -> None:
-        self._runs = open_runs(runs or default_url())
+        self._open_run = OpenRun(runs, PreparedRun(KIND, "*"), run_id=check_run_id(run))
         self.run = run
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
@@ -50,15 +49,11 @@ class ForwardJournal:
         self.resumed = 0
         self.budget_error: BudgetUsedUp | None = None
         try:
-            known = self._runs.load_run(run)
-        except InvalidInput:
-            self._runs.create_run("*", kind=KIND, run_id=run)
-        else:
-            if known.kind != KIND:
-                raise InvalidInput(f"run {run!r} is of kind {known.kind!r}, not a DSPy session; choose another id")
-            claim_run(self._runs, run)
-            self._load()
-        self._heartbeat = RunHeartbeat(self._runs, run)
+            for finished in all_rows(self._open_run.store, run):
+                self._replies[finished.digest], self._next = finished.outcome, finished.index + 1
+        except BaseException as error:
+            self._open_run.close(error)
+            raise
 
     def occurrence(self, key: bytes) -> bytes:
         """Return a unique key for the next occurrence of `key`."""
@@ -92,22 +87,10 @@ class ForwardJournal:
 
     def close(self, *, done: bool) -> None:
         """Record the run's final state and close the store."""
-        self._heartbeat.end()
-        try:
-            with self._lock:
-                self._flush()
-            summary = {"forwards": self._next, "resumed": self.resumed}
-            self._runs.end_run(self.run, "done" if done else "stopped", summary)
-        finally:
-            self._runs.close()
+        with self._open_run as run, self._lock:
+            self._flush()
+            run.end("done" if done else "stopped", {"forwards": self._next, "resumed": self.resumed})
 
     def _flush(self) -> None:
-        self._runs.add_finished(self.run, self._unsaved)
+        self._open_run.add(self._unsaved)
         self._unsaved = []
-
-    def _load(self) -> None:
-        after = -1
-        while page := self._runs.load_finished(self.run, after=after, limit=PAGE):
-            self._replies.update((finished.digest, finished.outcome) for finished in page)
-            after = page[-1].index
-        self._next = after + 1

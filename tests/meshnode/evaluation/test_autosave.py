@@ -3,7 +3,7 @@
 import pytest
 
 import meshnode
-from meshnode.evaluation import autosave
+from meshnode.evaluation.store.buffered_writer import Autosave
 from meshnode.evaluation.store.pruning import AUTOSAVED
 from meshnode.runs import load, newest
 from tests.e2e.app import app
@@ -49,12 +49,6 @@ async def test_store_failure_loses_no_result_rows(tmp_path, monkeypatch):
     result = await evaluate()
     assert (result.score, result.run) == (100.0, None)
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/runs")
-    add = autosave.AutosaveJournal.add
-
-    def add_to_a_full_disk(self, *row):
-        monkeypatch.setattr(self._journal._runs, "add_finished", lambda *_: (_ for _ in ()).throw(OSError("disk full")))
-        add(self, *row)
-
-    monkeypatch.setattr(autosave.AutosaveJournal, "add", add_to_a_full_disk)
+    monkeypatch.setattr(Autosave, "add_finished", lambda *_: (_ for _ in ()).throw(OSError("disk full")))
     result = await evaluate()
     assert (result.score, result.examples) == (100.0, 3)

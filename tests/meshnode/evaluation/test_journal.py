@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import pytest
@@ -22,8 +22,10 @@ from meshnode import runs as runs_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.coordinator import Evaluation, Settings, evaluate
-from meshnode.evaluation.journal import RunJournal, resume_run, start_run
+from meshnode.evaluation.journal import RunJournal
+from meshnode.evaluation.request import KIND, PreparedRun, run_settings
 from meshnode.evaluation.results import EvaluationResult, Progress, Row
+from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.store import Runs, default_url, open_runs
 from meshnode.evaluation.store.runs import Finished, StorageError
@@ -50,6 +52,10 @@ def runs(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Runs]:
     opened.close()
 
 
+def prepared(program: str = "qa", metric: Any = "exact", state: bytes | None = None) -> PreparedRun:
+    return PreparedRun(KIND, program, run_settings(metric, state), state=state)
+
+
 def rows(result: EvaluationResult) -> list[tuple[Any, ...]]:
     return [(row.index, row.score, row.prediction, row.error) for row in result.results]
 
@@ -64,19 +70,19 @@ async def test_stopped_run_is_resumed_without_repeating_what_it_finished(runs: R
 
     for node in nodes:
         node.answer = hang_later
-    journal = start_run(runs, "qa", metric="exact")
-    first = Evaluation(as_mesh(mesh), "qa", examples(200), Settings(), run=journal)
-    work = asyncio.ensure_future(first.run())
-    await until(lambda: first.result().examples == 100)
-    first.stop()
-    partial = await work
-    run_id = journal.run_id
+    with OpenRun(runs, prepared()) as opened:
+        first = Evaluation(as_mesh(mesh), "qa", examples(200), Settings(), run=RunJournal(opened))
+        work = asyncio.ensure_future(first.run())
+        await until(lambda: first.result().examples == 100)
+        first.stop()
+        partial = await work
+    run_id = opened.run_id
     assert runs.load_run(run_id).state == "stopped"
     stored = {row.index for row in runs.load_finished(run_id, limit=1000)}
     assert stored == {row.index for row in partial.results} == set(range(100))
 
     again, nodes_again = mesh_of(2, answer)
-    resumed = await evaluate(as_mesh(again), "qa", examples(200), run=resume_run(runs, run_id, "qa", metric="exact"))
+    resumed = await evaluate(as_mesh(again), "qa", examples(200), run=run_id, runs=runs)
     ran = nodes_again[0].seen + nodes_again[1].seen
     assert set(ran) == set(range(200)) - stored
     assert resumed.resumed == 100
@@ -93,41 +99,42 @@ async def test_stopped_run_is_resumed_without_repeating_what_it_finished(runs: R
 
 async def test_finished_run_resumed_again_runs_nothing(runs: Runs) -> None:
     mesh, _ = mesh_of(1, answer)
-    journal = start_run(runs, "qa", metric="exact", run_id="mine")
-    first = await evaluate(as_mesh(mesh), "qa", examples(20), run=journal)
+    first = await evaluate(as_mesh(mesh), "qa", examples(20), runs=runs, name="mine")
     idle, nodes = mesh_of(1, answer)
-    again = await evaluate(as_mesh(idle), "qa", examples(20), run=resume_run(runs, "mine", "qa", metric="exact"))
+    again = await evaluate(as_mesh(idle), "qa", examples(20), run="mine", runs=runs)
     assert rows(again) == rows(first)
     assert not nodes[0].seen
 
 
 def test_run_with_lone_surrogates_in_its_names_is_resumed(runs: Runs) -> None:
-    run = start_run(runs, "half \ud83d", metric="\ud83d", run_id="mine")
-    assert resume_run(runs, "mine", "half \ud83d", metric="\ud83d").run_id == run.run_id
+    OpenRun(runs, prepared("half \ud83d", "\ud83d"), run_id="mine").close()
+    with OpenRun(runs, prepared("half \ud83d", "\ud83d"), resume="mine") as run:
+        assert run.run_id == "mine"
 
 
 async def test_resuming_with_other_data_or_another_metric_is_refused(runs: Runs) -> None:
     mesh, _ = mesh_of(1, answer)
-    await evaluate(as_mesh(mesh), "qa", examples(5), run=start_run(runs, "qa", metric="exact", run_id="mine"))
+    OpenRun(runs, prepared(), run_id="mine").close()
+    await evaluate(as_mesh(mesh), "qa", examples(5), run="mine", runs=runs)
     other = [{"n": n + 1, "answer": ""} for n in range(5)]
     with pytest.raises(InvalidInput, match="example 0 differs from the one this run evaluated"):
-        await evaluate(as_mesh(mesh), "qa", other, run=resume_run(runs, "mine", "qa", metric="exact"))
+        await evaluate(as_mesh(mesh), "qa", other, run="mine", runs=runs)
     left = runs.load_run("mine")
     assert (left.state, left.summary["examples"]) == ("done", 5), "a rejected resume changes nothing"
     tuned = runs.create_run("qa", kind="optimisation").run_id
     runs.end_run(tuned, "done", {"score": 75.0})
     with pytest.raises(InvalidInput, match=f"run {tuned} is of kind 'optimisation'"):
-        resume_run(runs, "last", "qa", metric="exact")
+        OpenRun(runs, prepared("qa", metric="exact"), resume="last")
     assert runs.load_run(tuned).summary == {"score": 75.0}
     runs.delete_run(tuned)
     with pytest.raises(InvalidInput, match="run mine has metric 'exact', not 'f1'"):
-        resume_run(runs, "mine", "qa", metric="f1")
+        OpenRun(runs, prepared("qa", metric="f1"), resume="mine")
     with pytest.raises(InvalidInput, match="run mine has program 'qa', not 'qb'"):
-        resume_run(runs, "mine", "qb", metric="exact")
+        OpenRun(runs, prepared("qb", metric="exact"), resume="mine")
     with pytest.raises(InvalidInput, match="run mine has state None"):
-        resume_run(runs, "mine", "qa", metric="exact", state=b"{}")
+        OpenRun(runs, prepared("qa", metric="exact", state=b"{}"), resume="mine")
     with pytest.raises(InvalidInput, match="there is no run 'yours'; recent runs: mine"):
-        resume_run(runs, "yours", "qa", metric="exact")
+        OpenRun(runs, prepared("qa", metric="exact"), resume="yours")
 
 
 class Disk:
@@ -154,9 +161,7 @@ async def test_rows_are_reported_only_when_durable_and_a_slow_disk_enlarges_batc
     disk = Disk(runs, monkeypatch)
     mesh, nodes = mesh_of(1, answer)
     reported: list[Row] = []
-    work = asyncio.ensure_future(
-        evaluate(as_mesh(mesh), "qa", examples(30), on_row=reported.append, run=start_run(runs, "qa", metric="exact"))
-    )
+    work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(30), on_row=reported.append, runs=runs))
     async with asyncio.timeout(60):
         while sum(nodes[0].seen.values()) < 30 or nodes[0].running:  # noqa: ASYNC110 - plain facts of the stand-in
             await asyncio.sleep(0)
@@ -173,10 +178,9 @@ async def test_full_disk_ends_the_evaluation_with_its_error(runs: Runs, monkeypa
     disk.full = True
     disk.go_on.set()
     mesh, _ = mesh_of(1, answer)
-    journal = start_run(runs, "qa", metric="exact", run_id="mine")
     with pytest.raises(StorageError, match="disk full"):
-        await evaluate(as_mesh(mesh), "qa", examples(30), run=journal)
-    assert runs.load_run("mine").state == "failed"
+        await evaluate(as_mesh(mesh), "qa", examples(30), runs=runs)
+    assert [run.state for run in runs.list_runs()] == ["failed"]
 
 
 async def test_metric_at_the_caller_is_not_computed_again(runs: Runs) -> None:
@@ -187,11 +191,8 @@ async def test_metric_at_the_caller_is_not_computed_again(runs: Runs) -> None:
         return 0.5
 
     mesh, _ = mesh_of(1, answer)
-    await evaluate(
-        as_mesh(mesh), "qa", examples(5), metric=metric, run=start_run(runs, "qa", metric=metric, run_id="m")
-    )
-    journal = resume_run(runs, "m", "qa", metric=metric)
-    result = await evaluate(as_mesh(mesh), "qa", examples(5), metric=metric, run=journal)
+    await evaluate(as_mesh(mesh), "qa", examples(5), metric=metric, runs=runs)
+    result = await evaluate(as_mesh(mesh), "qa", examples(5), metric=metric, run="last", runs=runs)
     assert max(calls.values()) == 1
     assert result.resumed == 5
 
@@ -200,7 +201,6 @@ COORDINATOR = textwrap.dedent(
     """
     import asyncio, os, sys
     from meshnode.evaluation.coordinator import evaluate
-    from meshnode.evaluation.journal import resume_run, start_run
     from meshnode.evaluation.store import open_runs
     from meshnode.core.serialization import pack, unpack
     from tests.meshnode.evaluation.mesh import as_mesh, mesh_of
@@ -217,11 +217,7 @@ COORDINATOR = textwrap.dedent(
 
     async def main():
         runs = open_runs(url)
-        known = any(run.run_id == run_id for run in runs.list_runs())
-        if known:
-            run = resume_run(runs, run_id, "qa", metric="exact")
-        else:
-            run = start_run(runs, "qa", metric="exact", run_id=run_id)
+        run = run_id if runs.list_runs() else None
         mesh, nodes = mesh_of(2, program, slots=4, delay_s=0.001)
 
         async def answer(task):  # as if some were slow, so that this process is killed before it is through
@@ -232,7 +228,7 @@ COORDINATOR = textwrap.dedent(
         for node in nodes:
             node.answer = answer
         examples = [{"n": n, "answer": str(n)} for n in range(int(count))]
-        result = await evaluate(as_mesh(mesh), "qa", examples, on_row=told, run=run)
+        result = await evaluate(as_mesh(mesh), "qa", examples, on_row=told, run=run, runs=runs, name=run_id)
         print("score", result.score, flush=True)
         runs.close()
 
@@ -296,12 +292,45 @@ async def test_resume_uses_the_default_store(tmp_path: Path, monkeypatch: pytest
         await evaluate(as_mesh(mesh), "qa", examples(5), run=first.run)
 
 
-def test_journal_is_for_one_run() -> None:
-    runs = open_runs(":memory:")
-    journal = start_run(runs, "qa", metric=lambda example, prediction: 1.0)
-    assert isinstance(journal, RunJournal)
-    assert "<lambda>" in journal.run.settings["metric"]
-    runs.close()
+async def test_custom_journal_gets_rows_and_the_result() -> None:
+    class Custom:
+        run_id = "custom"
+        added: ClassVar[list[tuple[Row, bytes]]] = []
+
+        async def rows(self) -> Any:
+            for row in sorted(self.added, key=lambda one: one[0].index):
+                yield row
+
+        def add(self, row: Row, digest: bytes, written: Any) -> None:
+            self.added.append((row, digest))
+            written(None)
+
+        async def close(self, result: EvaluationResult | None) -> None:
+            self.result = result
+
+    mesh, _ = mesh_of(1, answer)
+    first = await evaluate(as_mesh(mesh), "qa", examples(3), run=(journal := Custom()), keep=True)
+    assert first.run == journal.result.run == "custom"
+    assert (await evaluate(as_mesh(mesh), "qa", examples(5), run=journal)).resumed == 3
+
+
+async def test_run_cancelled_while_it_is_created_is_not_left_running(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create, began, proceed = runs.create_run, threading.Event(), threading.Event()
+
+    def create_slowly(*args: Any, **options: Any) -> Any:
+        began.set()
+        assert proceed.wait(60)
+        return create(*args, **options)
+
+    monkeypatch.setattr(runs, "create_run", create_slowly)
+    work = asyncio.ensure_future(evaluate(as_mesh(mesh_of(1, answer)[0]), "qa", examples(3), runs=runs))
+    await until(began.is_set)
+    work.cancel()
+    proceed.set()
+    await asyncio.wait([work])
+    assert [run.state for run in runs.list_runs()] == ["failed"]
 
 
 async def test_rows_of_nodes_long_gone_keep_their_name(runs: Runs) -> None:
@@ -311,10 +340,11 @@ async def test_rows_of_nodes_long_gone_keep_their_name(runs: Runs) -> None:
         "qa",
         examples(4),
         local=here.take,
-        run=start_run(runs, "qa", metric="exact", run_id="mine"),
+        runs=runs,
+        name="mine",
     )
     mesh, _ = mesh_of(1, answer)
-    result = await evaluate(as_mesh(mesh), "qa", examples(6), run=resume_run(runs, "mine", "qa", metric="exact"))
+    result = await evaluate(as_mesh(mesh), "qa", examples(6), run="mine", runs=runs)
     assert result.nodes == {"client": 4, "n0": 2}
 
 

@@ -1,11 +1,12 @@
 """Rendering of program values in the run browser's table."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.stored_row import RowMetadata, to_finished
+from meshnode.evaluation.stored_row import to_finished
 from meshnode.server import run_queries
 
 
@@ -16,7 +17,7 @@ def test_bidi_marks_are_isolated_per_field(tmp_path, monkeypatch: pytest.MonkeyP
     store.create_run("qa", run_id="one")
     example = pack({"title": "abc \u202e def\u2069", "question": "why?", "answer": "so"})
     row = Row(0, 1.0, {"answer": "so"}, None, "node-1")
-    store.add_finished("one", [to_finished(row, b"d", 0, RowMetadata(example=example))])
+    store.add_finished("one", [to_finished(replace(row, example=example), b"d")])
     store.close()
     (described,) = run_queries.rows({"run": "one", "at": "0"})
     assert described["input"] == "title: \u2068abc \u202e def\u2069 · question: why?"

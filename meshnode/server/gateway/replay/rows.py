@@ -26,7 +26,7 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.store.runs import Finished
-from meshnode.evaluation.stored_row import RowMetadata, packed_values, to_finished
+from meshnode.evaluation.stored_row import packed_values, to_finished
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.programs.tasks.result import TaskError
 from meshnode.usage import Use
@@ -91,9 +91,9 @@ class RowCodec:
         if error is not None:
             failure = TaskError(type(error).__name__, readable(self._hide(hide_in_text(str(error)))), code=error.code)
             use.failed = 1
-        row = Row(0, 0.0, prediction, failure, self._node)
-        details = RowMetadata(example=self._example(call), seconds=seconds, at=time.time(), account=Account([use]))
-        return to_finished(row, key.digest, 0, details)
+        example, account = self._example(call), Account([use])
+        row = Row(0, 0.0, prediction, failure, self._node, seconds, example=example, at=time.time(), account=account)
+        return to_finished(row, key.digest)
 
     def decode(self, row: Finished) -> Answer:
         """Return the response in a successful row."""
