@@ -28,6 +28,7 @@ MAX_PROBE_DELAY_S = 60.0
 BURST = 5  # held failures that trigger a probe; doubles each time the examples turn out to be bad
 MAX_BURST = 160
 CLEARED_BY = 8  # successes that show a failure to be isolated
+CLEARED_AFTER_S = 2.0  # from then on, three successes for each held failure are enough
 PROBES = 4  # different examples to repeat while some succeed: not every example needs the service that is down
 MAX_ATTEMPTS = 5  # of an example with infrastructure failures, outside an outage
 MAX_SLOW_ATTEMPTS = 2  # if it timed out or could not be built
@@ -90,7 +91,7 @@ class _Failure:
     stage: Stage
     at: int
     attempts: int
-    retry_at: float
+    failed_at: float
     is_transient: bool
     successes: int = 0
 
@@ -190,9 +191,8 @@ class OutageDetector:
             self._start(index)
             return True
         attempts = self._attempts[index] = self._attempts.get(index, 0) + 1
-        retry_at = now + backoff_delay(FIRST_DELAY_S, MAX_DELAY_S, doublings=attempts - 1)
         is_transient = stage == "build" or is_infrastructure_failure(error)
-        self._held[index] = _Failure(error, stage, self._events, attempts, retry_at, is_transient)
+        self._held[index] = _Failure(error, stage, self._events, attempts, now, is_transient)
         return True
 
     def repeat(self, index: int) -> None:
@@ -225,10 +225,12 @@ class OutageDetector:
             return
         is_last = self._is_drained and not self._running
         for index, failure in list(self._held.items()):
+            held_s = self._now - failure.failed_at
+            needed = CLEARED_BY if held_s < CLEARED_AFTER_S else min(CLEARED_BY, 3 * len(self._held))
             if failure.may_retry:
-                if failure.retry_at <= self._now:
+                if held_s >= backoff_delay(FIRST_DELAY_S, MAX_DELAY_S, doublings=failure.attempts - 1):
                     self._start(index)
-            elif not failure.is_transient and failure.successes >= (1 if is_last else CLEARED_BY):
+            elif not failure.is_transient and failure.successes >= (1 if is_last else needed):
                 self._accept(index)
 
     def _is_burst(self) -> bool:
@@ -351,11 +353,13 @@ class OutageDetector:
         """Settle the failures that preceded a passed probe."""
         untried = [index for index in suspects if not (one := self._held[index]).is_transient and one.attempts == 1]
         if len(untried) >= BURST:
-            sample = untried.pop(len(untried) // 2)
+            sample = untried[len(untried) // 2]
             before = self._held[sample].error
             after = yield from self._run_again(sample)
             if after is None:
-                for index in untried:
+                self._events += 1
+                self._recovered_at = self._events
+                for index in [index for index, failure in self._held.items() if failure.attempts == 1]:
                     self._start(index)
             elif after.type != before.type:
                 return  # something has changed since the probe, so look again
@@ -368,10 +372,11 @@ class OutageDetector:
             for index in suspects:
                 if not self._held[index].is_transient:
                     self._accept(index)
-            is_last = self._is_drained and not self._backlog
-            if not (yield from self._wait_out(transient[-1].error, None, UNCONFIRMED_WAIT_S if is_last else None)):
-                for index in list(self._held):
-                    self._accept(index)
+            while not (yield from self._wait_out(transient[-1].error, None, UNCONFIRMED_WAIT_S)):
+                if self._is_drained and not self._backlog:
+                    for index in list(self._held):
+                        self._accept(index)
+                    break
             return
         self._settle([index for index in suspects if index in self._held])
 

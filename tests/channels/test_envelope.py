@@ -18,7 +18,8 @@ from channels.zmq_wire import Announcement
 CODECS: list[Codec] = [MessagePackCodec(), JsonCodec()]
 FAST = settings(max_examples=80, deadline=None, suppress_health_check=list(HealthCheck))
 
-#: Each message and the bytes of the packet [1, 7, 1.5, [message]]. Any change breaks compatibility: bump VERSION.
+#: Each message and the bytes of the packet [1, 7, 1.5, [message]]. Any change but an appended field breaks
+#: compatibility: bump VERSION.
 GOLDEN: list[tuple[env.Message, str]] = [
     (
         env.Request(1, "echo", b"hi", 10.0, 40.0, False, {"t": "x"}),
@@ -28,7 +29,7 @@ GOLDEN: list[tuple[env.Message, str]] = [
     (env.Response(1, True, b"ok"), "94 01 07 cb3ff8000000000000 91 94 02 01 c3 c4026f6b"),
     (
         env.Response(1, False, Fault("no", "why", 0.5)),
-        "94 01 07 cb3ff8000000000000 91 94 02 01 c2 93a26e6fa3776879cb3fe0000000000000",
+        "94 01 07 cb3ff8000000000000 91 94 02 01 c2 94a26e6fa3776879cb3fe0000000000000a0",
     ),
     (env.Part(1, 0, b"p"), "94 01 07 cb3ff8000000000000 91 94 03 01 00 c40170"),
     (env.End(1, 1), "94 01 07 cb3ff8000000000000 91 94 04 01 01 c0"),
@@ -49,7 +50,7 @@ GOLDEN: list[tuple[env.Message, str]] = [
     (env.Window(64), "94 01 07 cb3ff8000000000000 91 92 0d 40"),
     (
         env.Goodbye(Fault("malformed", "x")),
-        "94 01 07 cb3ff8000000000000 91 92 0e 93a96d616c666f726d6564a178cb0000000000000000",
+        "94 01 07 cb3ff8000000000000 91 92 0e 94a96d616c666f726d6564a178cb0000000000000000a0",
     ),
     (env.ChunkedMessage(2, 5, env.Part(1, 0, b"")), "94 01 07 cb3ff8000000000000 91 94 0f 02 05 94 03 01 00 c400"),
     (env.Reliable(3, 2, env.Cancel(1)), "94 01 07 cb3ff8000000000000 91 94 10 03 02 92 05 01"),
@@ -62,6 +63,18 @@ def test_messages_match_their_golden_bytes(message: env.Message, golden: str) ->
     packet, frame = Packet(1, 7, 1.5, [message]), bytes.fromhex(golden)
     assert MessagePackCodec().encode(packet) == frame
     assert MessagePackCodec().decode(frame) == packet
+
+
+def test_fault_is_exchanged_with_releases_that_have_no_reason() -> None:
+    class ReleasedFault(msgspec.Struct, array_like=True):
+        code: str
+        message: str
+        retry_after_s: float = 0.0
+
+    frame = bytes.fromhex("94 01 07 cb3ff8000000000000 91 94 02 01 c2 93a26e6fa3776879cb3fe0000000000000")
+    assert MessagePackCodec().decode(frame).messages == [env.Response(1, False, Fault("no", "why", 0.5))]
+    sent = msgspec.msgpack.encode(Fault("no", "why", 0.5, "because"))
+    assert msgspec.msgpack.decode(sent, type=ReleasedFault) == ReleasedFault("no", "why", 0.5)
 
 
 def test_every_kind_of_message_has_golden_bytes() -> None:

@@ -93,13 +93,14 @@ async def _request_after_close(_node: str, _task: RunTask, _within_s: float) -> 
 class _Call:
     """An in-flight call. `sent_at` is loop time.
 
-    within_s: its timeout, which starts again while its node reports delayed tasks. watchdog: enforces it.
+    within_s: its timeout, which `watchdog` enforces. It starts again, as `is_delayed`, while its node delays tasks.
     """
 
     send: Send
     sent_at: float
     within_s: float
     reply: asyncio.Future[TaskReply]
+    is_delayed: bool = False
     watchdog: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
 
@@ -203,6 +204,7 @@ class PlanExecutor:
             query = HasDelayedTasks(call.within_s)
             is_delayed = await self._mesh.request(call.send.node, query, timeout_s=QUERY_TIMEOUT_S)
         if is_delayed:
+            call.is_delayed = True
             self._watch(call)
         elif not call.reply.done() and self._calls.pop(call.send.call, None) is not None:
             call.reply.cancel()
@@ -253,9 +255,8 @@ class PlanExecutor:
         )
 
     def _failed(self, call: _Call, seconds: float, error: MeshError) -> list[Effect]:
-        failure = classify(
-            error, silent=seconds >= call.within_s + MAX_WAIT_S - 0.5, retry_timeouts=self._retry_timeouts
-        )
+        limit_s = call.within_s + (MAX_WAIT_S if call.is_delayed else 0.0)
+        failure = classify(error, silent=seconds >= limit_s - 0.5, retry_timeouts=self._retry_timeouts)
         if failure is Failure.INCAPABLE:
             self.unable[call.send.node] = error
         ticks = int(error.retry_after_s / self._tick_s) + 1
