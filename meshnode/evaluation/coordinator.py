@@ -293,7 +293,7 @@ class Evaluation:
                         )
                     row, finished = finished[0], await anext(earlier, None)
                     if row.error is None:
-                        self._outages.note_success(example, packed, pending.state, row.prediction)
+                        self._outages.note_success(pending, row)
                     if row.error is None or not (self._settings.retry_failed or row.error.is_provisional):
                         self._rows.resumed += 1
                         self._conditions.add((UNRECORDED,) if row.facts is None else row.facts)

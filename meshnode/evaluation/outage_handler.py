@@ -68,6 +68,7 @@ class OutageHandler:
         self._waits = waits
         self._only_scores = only_scores
         self._probed: list[GoodExample] = []  # a snapshot, so that repeated probes use the same example
+        self._unprobed_metrics: set[str] = set()  # further metrics that fail on good examples too
         self._clock = asyncio.get_running_loop().time
         self.hopeless: TaskError | None = None
 
@@ -76,23 +77,25 @@ class OutageHandler:
         if self.detector.add(index):
             self._perform(self._plan.add(index))
 
-    def note_success(self, example: Any, packed: bytes, state: bytes | None, prediction: Any) -> None:
+    def note_success(self, pending: PendingExample, row: Row) -> None:
         """Remember an example for probes. One that succeeds amid failures may not need what is down."""
         if not self._good or (self._waits and not self.detector.holds_failures):
-            self._good.append(GoodExample(example, packed, state, prediction))
+            self._good.append(GoodExample(pending.example, pending.packed, pending.state, row.prediction))
+            self._unprobed_metrics.update(row.failed_metrics)
 
     def is_final(self, row: Row) -> bool:
         """Record an attempt's outcome, and return whether it is the example's row."""
-        pending, error = self._pending[row.index], row.error
+        pending = self._pending[row.index]
+        error = row.error or self._error_of_further_metric(pending)
         if row.index == PROBE:
             del self._pending[PROBE]
             self.detector.probed(error, _stage_of(row))
             return False
         if error is None:
             self.detector.succeeded(row.index)
-            self.note_success(pending.example, pending.packed, pending.state, row.prediction)
+            self.note_success(pending, row)
             return True
-        if pending.is_restored and not is_infrastructure_failure(error):
+        if pending.is_restored and row.error is not None and not is_infrastructure_failure(error):
             pending.discard_prediction()  # it may be what the metric rejects, and the program may have been fixed
             self.detector.repeat(row.index)
             return False
@@ -100,6 +103,13 @@ class OutageHandler:
             return True
         pending.hold(row)
         return False
+
+    def _error_of_further_metric(self, pending: PendingExample) -> TaskError | None:
+        """Return the error of a further metric that has worked before. It fails no row, but may be an outage."""
+        if not (self._waits and self._good) or pending.reply is None or pending.reply.scores is None:
+            return None
+        errors = pending.reply.scores.errors
+        return next((error for name, error in errors.items() if name not in self._unprobed_metrics), None)
 
     def hold_unbuilt(self, error: MeshError) -> bool:
         """Hold the queued examples after a failed build, if a probe can show whether that is an outage."""
@@ -152,8 +162,9 @@ class OutageHandler:
         """Yield the held failures that a stopped run should store: those with a prediction, or all if it gave up."""
         for pending in list(self._pending.values()):
             row = pending.failure
-            if row is not None and row.error is not None and (row.prediction is not None or self.hopeless):
-                yield replace(row, error=replace(row.error, is_provisional=True))
+            if row is not None and (row.prediction is not None or self.hopeless):
+                error = row.error or TaskError("MeshError", "a further metric failed", code=MeshError.code)
+                yield replace(row, score=0.0, error=replace(error, is_provisional=True))
 
 
 def nothing_succeeded(error: TaskError) -> str:

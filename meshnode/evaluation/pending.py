@@ -59,9 +59,9 @@ class PendingExample:
     def restore(self, stored: Row) -> None:
         """Keep the prediction of a stored row whose metric failed."""
         if stored.prediction is not None:
-            account = Account(list(stored.uses)) if stored.uses else None
             observed = Observed(stored.facts or (), stored.truncated)
-            self.kept = TaskReply(pack(stored.prediction), seconds=stored.seconds, account=account, observed=observed)
+            packed = pack(stored.prediction)
+            self.kept = TaskReply(packed, seconds=stored.seconds, account=stored.account, observed=observed)
             self.prediction, self.is_restored = stored.prediction, True
 
     def discard_prediction(self) -> None:

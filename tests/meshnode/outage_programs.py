@@ -1,0 +1,16 @@
+"""A program for worker processes that hides the gateway's errors, as client libraries do."""
+
+import meshnode
+
+app = meshnode.App()
+
+
+def asks(inputs, session):
+    try:
+        return {"answer": session.models.chat("m", str(inputs["n"]), max_tokens=10, temperature=0).text}
+    except meshnode.errors.MeshError as error:
+        failure = type(error).__name__
+    raise RuntimeError(f"a client library's own words for {failure}")
+
+
+app.program("asks")(lambda: asks)
