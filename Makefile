@@ -68,6 +68,7 @@ SEEDED += tests/simulation/ledger/test_liveness.py
 SEEDED += tests/meshnode/workers/ecosystems/test_supervisor.py
 SEEDED += tests/simulation/detached/test_ownership.py
 SEEDED += tests/simulation/routing/test_workloads.py
+SEEDED += tests/simulation/routing/test_failover.py
 SEEDS ?= 2000
 
 seeds: $(READY)  ## the simulations over many more seeds, on 2 cores in a few minutes

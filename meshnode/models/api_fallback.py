@@ -1,7 +1,8 @@
 """Lets a provider accept every API format by translating unsupported ones to OpenAI chat completions.
 
-An OpenAI-compatible server may or may not support the newer formats, so each is tried natively first. If the path does
-not exist and the translated request succeeds, later requests are translated directly.
+An OpenAI-compatible server may or may not support the newer formats, so each is tried natively first, unless the
+endpoint's profile rules that out. If the path does not exist and the translated request succeeds, later requests are
+translated directly.
 """
 
 from __future__ import annotations
@@ -11,14 +12,19 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from meshnode.core.config.models import ModelSettings
 from meshnode.errors import InvalidInput
+from meshnode.models.compatible_chat import CompatibleChat, may_reject_late_system
+from meshnode.models.endpoint_profile import EndpointProfile
 from meshnode.models.json_bodies import encode, object_of
+from meshnode.models.prompt_prefixes import without_billing_line
 from meshnode.models.providers import Provider
+from meshnode.models.request_parameters import without_parameters
 from meshnode.models.request_types import Answer, Backend, Call, Form
 from meshnode.models.translation import anthropic_to_chat, responses_output, responses_to_chat
 from meshnode.models.translation.reasoning import without_foreign_reasoning
 from meshnode.models.translation.responses_tools import ResponsesTools
-from meshnode.models.translation.standard_chat import adapt_to_rejection, to_standard_chat, with_completion_tokens
+from meshnode.models.translation.standard_chat import without_late_system
 from meshnode.models.translation.stream import TranslationFilter, Translator
 from meshnode.models.upstream_errors import NO_SUCH_PATH, error_of
 
@@ -44,51 +50,78 @@ _CONVERTERS: dict[Form, _Converters] = {
 }
 
 
-def backend_of(provider: Provider) -> Backend:
+def profile_of_provider(provider: Provider, settings: ModelSettings) -> EndpointProfile:
+    """Return a provider's own profile, or for a plugin one that rests on the settings."""
+    profile = getattr(provider, "profile", None)
+    return profile if isinstance(profile, EndpointProfile) else EndpointProfile(settings, provider.forms)
+
+
+def backend_of(provider: Provider, settings: ModelSettings | None = None) -> Backend:
     """Wrap a provider as a backend that accepts every API format."""
-    supported = set(provider.forms)
-    known: set[Form] = {"chat", "embeddings"}  # formats that never fall back, whatever the response
+    return _ApiFallback(provider, settings or ModelSettings()).send
 
-    def send(call: Call) -> Awaitable[Answer]:
-        return provider.stream(call) if call.stream else provider.generate(call)
 
-    extended_chat = getattr(provider, "extended_chat", False)
-    via_chat = _ChatFallback(send, extended_chat).send
+class _ApiFallback:
+    """Chooses the API for each request to one provider, which may or may not accept extended chat."""
 
-    async def answer_any(call: Call) -> Answer:
-        form = call.form
-        if form == "embeddings":
-            if form not in supported:
-                raise InvalidInput(f"the model {call.model!r} does not support embeddings; use an embedding model")
-            return await provider.embed(call)
-        if form not in supported:
-            return await via_chat(call)
-        body = without_foreign_reasoning(form, call.body, signed_only=extended_chat)
-        answer = await send(call if body is call.body else msgspec.structs.replace(call, body=body))
-        if form in known or answer.status not in NO_SUCH_PATH:
-            if answer.status < 400:
-                known.add(form)
+    def __init__(self, provider: Provider, settings: ModelSettings) -> None:
+        self._provider = provider
+        self._profile = profile_of_provider(provider, settings)
+        self._dropped = settings.dropped_params
+        self._extended_chat = getattr(provider, "extended_chat", False)
+        self._compatible = CompatibleChat(self._post, self._profile)
+
+    def send(self, call: Call) -> Awaitable[Answer]:
+        if call.form == "chat":
+            return self._post(call) if self._extended_chat else self._compatible.send(call)
+        if call.form != "embeddings":
+            return self._send_newer_format(call)
+        if call.form not in self._provider.forms:
+            raise InvalidInput(f"the model {call.model!r} does not support embeddings; use an embedding model")
+        return self._provider.embed(call)
+
+    def _post(self, call: Call) -> Awaitable[Answer]:
+        if self._dropped:
+            call = without_parameters(call, self._dropped)
+        return self._provider.stream(call) if call.stream else self._provider.generate(call)
+
+    async def _send_newer_format(self, call: Call) -> Answer:
+        form, profile = call.form, self._profile
+        if not self._extended_chat:
+            await profile.load(call.model)
+        is_native = profile.is_native(form)
+        if form == "messages" and not (is_native and "claude" in profile.upstream_name(call.model)):
+            call = without_billing_line(call)
+        if not is_native:
+            return await self._via_chat(call)
+        body = without_foreign_reasoning(form, call.body, signed_only=self._extended_chat)
+        answer = await self._post(call if body is call.body else msgspec.structs.replace(call, body=body))
+        if answer.status < 400:
+            profile.confirmed.add(form)
             return answer
-        other = await via_chat(call)
-        if other.status < 400:
-            supported.discard(form)
+        lacks_route = answer.status in NO_SUCH_PATH and form not in profile.confirmed
+        if not lacks_route and not (may_reject_late_system(answer) and self._has_late_system(call)):
+            return answer
+        other = await self._via_chat(call)
+        if other.status < 400 and lacks_route and (form == "messages" or "chat" in profile.apis):
+            profile.apis.discard(form)
         return other
 
-    return lambda call: send(call) if call.form == "chat" and "chat" in supported else answer_any(call)
+    def _has_late_system(self, call: Call) -> bool:
+        if self._extended_chat:
+            return False
+        try:
+            chat = _CONVERTERS[call.form].to_chat(object_of(call.body))
+        except InvalidInput:
+            return False
+        return without_late_system(chat) != chat
 
-
-class _ChatFallback:
-    """Serves Messages and Responses requests from a chat backend, which may or may not accept extended chat."""
-
-    def __init__(self, backend: Backend, extended_chat: bool) -> None:
-        self._backend = backend
-        self._extended_chat = extended_chat
-        self._rejects_max_tokens = False
-
-    async def send(self, call: Call) -> Answer:
+    async def _via_chat(self, call: Call) -> Answer:
         converters, request = _CONVERTERS[call.form], object_of(call.body)
         chat = converters.to_chat(request)
-        answer = await (self._post(call, chat) if self._extended_chat else self._post_standard(call, chat))
+        headers = {name: value for name, value in call.headers.items() if not name.startswith(_FORMAT_HEADERS)}
+        chat_call = msgspec.structs.replace(call, form="chat", body=encode(chat), headers=headers)
+        answer = await (self._post(chat_call) if self._extended_chat else self._compatible.send(chat_call, chat))
         if call.form == "responses" and (ignored := ResponsesTools(request).ignored):
             answer.headers = {**answer.headers, IGNORED_TOOLS: ", ".join(ignored)}
         if answer.body is None:
@@ -98,24 +131,4 @@ class _ChatFallback:
         elif call.form == "messages":
             message = error_of(answer.body).get("message") or answer.body.decode(errors="replace") or "refused"
             answer.body = encode(anthropic_to_chat.error_body(answer.status, str(message)))
-        return answer
-
-    async def _post(self, call: Call, chat: Mapping[str, Any]) -> Answer:
-        headers = {name: value for name, value in call.headers.items() if not name.startswith(_FORMAT_HEADERS)}
-        return await self._backend(msgspec.structs.replace(call, form="chat", body=encode(chat), headers=headers))
-
-    async def _post_standard(self, call: Call, chat: dict[str, Any]) -> Answer:
-        """Send a request, adapting it and retrying whenever the server rejects one of its fields.
-
-        Each retry removes a field, so the loop ends.
-        """
-        chat = to_standard_chat(chat)
-        if self._rejects_max_tokens:
-            chat = with_completion_tokens(chat)
-        answer = await self._post(call, chat)
-        while answer.status in (400, 422) and (adapted := adapt_to_rejection(chat, answer.body or b"")):
-            chat = adapted
-            answer = await self._post(call, chat)
-        if answer.status < 400 and "max_completion_tokens" in chat:
-            self._rejects_max_tokens = True
         return answer

@@ -114,7 +114,7 @@ class ModelDispatcher:
         return self._send_with_retry(call, None)
 
     async def _send_with_retry(self, call: Call, used: list[RoutableEndpoint] | None) -> Answer:
-        holder = await self._routes.find_holder(call) if call.form == "responses" else None
+        holder = await self._routes.find_holder(call) if call.form != "chat" else None
 
         def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
             chosen = self._choose(call, [one.target for one in failed], holder)

@@ -11,7 +11,7 @@ from meshnode.core.config.models import JobKeySettings, ModelSettings
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
 from meshnode.models.advertisements import Offer, OfferState, fingerprint, next_version
-from meshnode.models.api_fallback import backend_of
+from meshnode.models.api_fallback import backend_of, profile_of_provider
 from meshnode.models.billable import billable_only
 from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
 from meshnode.models.limits.prices import price_of
@@ -21,7 +21,8 @@ from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.native_formats import with_native_formats
 from meshnode.models.providers import HealthCheckable, provider_of
-from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call, Usage
+from meshnode.models.request_parameters import with_parameters
+from meshnode.models.request_types import UNMETERED, Answer, Backend, BackendMiddleware, Call, Usage
 from meshnode.models.stored_responses import IssuedIds
 
 PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
@@ -48,10 +49,11 @@ class Endpoint:
         try:
             self._key = settings.key()
             if not isinstance(settings, JobKeySettings):  # registered secrets are sent to every worker
-                register_secret(self._key, *url_secrets(settings.base or ""))
+                register_secret(self._key, *url_secrets(settings.base or ""), *settings.secret_headers().values())
             self._provider = provider_of(settings, self._key)
         except ConfigError as error:
             raise ConfigError(f"models.{name}: {error}") from None
+        self.profile = profile_of_provider(self._provider, settings)
         self.statistics = EndpointStatistics(changed)
         self._price = price_of(name, settings)
         self._throttle = Throttle(settings.parallel)
@@ -60,10 +62,11 @@ class Endpoint:
         self._version = 0
         self._issued = IssuedIds()
         address = (settings.base or "").partition("?")[0].rstrip("/")  # the query may hold a secret
-        self._upstream = fingerprint(settings.api, address, settings.model or name)
+        rules = (settings.default_params, settings.forced_params, settings.dropped_params, settings.max_output_tokens)
+        self._upstream = fingerprint(settings.api, address, settings.model or name, *[repr(rules)] * any(rules))
         self.on_answered: Callable[[float, float, float], None] | None = None
         limited = with_time_limits(
-            with_redaction(with_native_formats(backend_of(self._provider), self._provider)),
+            with_redaction(with_native_formats(backend_of(self._provider, settings), self._provider)),
             first_token_s=settings.first_token_timeout_s,
             gap_s=settings.gap_timeout_s,
             total_s=settings.timeout_s,
@@ -72,9 +75,8 @@ class Endpoint:
         if limits is not None:
             limited = billable_only(limits(self._throttle))(limited)
         limited = self._with_latency_reports(limited)
-        self._backend = with_statistics(
-            with_breaker(with_throttle(limited, self._throttle), self._breaker), self.statistics
-        )
+        limited = with_breaker(with_throttle(limited, self._throttle), self._breaker)
+        self._backend = with_parameters(with_statistics(limited, self.statistics), settings)
 
     def _with_latency_reports(self, backend: Backend) -> Backend:
         """Report each successful request's concurrency, duration and tokens to `on_answered`."""
@@ -114,8 +116,7 @@ class Endpoint:
         """Send a request to the server through all middleware."""
         if call.form == "responses":
             return self._send_and_track_ids(call)
-        # Counting tokens is free, and vendors rate-limit it separately.
-        return self._unmetered(call) if call.form == "count_tokens" else self._backend(call)
+        return self._unmetered(call) if call.form in UNMETERED else self._backend(call)
 
     async def _send_and_track_ids(self, call: Call) -> Answer:
         response = await self._backend(call)

@@ -21,7 +21,7 @@ from meshnode.core.config.models import ModelSettings
 from meshnode.errors import MeshError, Overloaded
 from meshnode.models.advertisements import Offer, OfferState, combined_upstream, next_version
 from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
-from meshnode.models.request_types import Answer, Call, Usage
+from meshnode.models.request_types import UNMETERED, Answer, Call, Usage
 from meshnode.models.stored_responses import IssuedIds, may_be_stored_elsewhere, reference_of
 from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
 
@@ -159,7 +159,7 @@ class ModelGroup:
 
     async def ask_one(self, model: str, call: Call) -> Answer:
         """Send a request to one model and record the outcome. Raises the same errors as `Models.ask`."""
-        if call.form == "count_tokens":  # says nothing about the model's speed or cost
+        if call.form in UNMETERED:  # says nothing about the model's speed or cost
             return await self._ask(msgspec.structs.replace(call, model=model))
         seen, began = self.seen[model], monotonic()
         seen.began(began)

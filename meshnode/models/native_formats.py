@@ -1,4 +1,4 @@
-"""Serves the API formats that have no chat equivalent: text completions, reranking and token counting."""
+"""Serves the formats without a chat equivalent: text completions, reranking, token counts and stored responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def with_native_formats(backend: Backend, provider: Provider) -> Backend:
             return _count_tokens(provider, call)
         if call.form not in provider.forms:
             raise InvalidInput(
-                f"the model {call.model!r} does not support /v1/{PATHS[call.form]}; "
+                f"the model {call.model!r} does not support /v1/{PATHS.get(call.form, 'responses/ID')}; "
                 "use a model on an OpenAI-compatible server"
             )
         return provider.stream(call) if call.stream else provider.generate(call)

@@ -5,10 +5,14 @@ The prompt is hashed as JSON text, without tokenizing it. Blocks grow geometrica
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 from zlib import crc32
 
+import msgspec
+
 from meshnode.errors import InvalidInput
+from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Call
 
 #: Where blocks end, in bytes: doubling up to 1 KiB, then growing by the square root of 2 up to 1 MiB.
@@ -16,6 +20,10 @@ _BLOCK_ENDS = (*(2**power for power in range(5, 10)), *(round(2 ** (half / 2)) f
 _SHARED_FRACTION = 0.75  # the rest of a prompt is assumed to be specific to the request
 #: The prompt fields of all formats, in the order in which servers render them.
 _PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "query")
+#: Claude Code starts its system prompt with a line for Anthropic's billing, which differs in every request.
+_BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:[^\n]*\n?")
+_FIND_BILLING_LINE = re.compile(rb'"x-anthropic-billing-header:').search
+_BILLING_LINE_WITHIN_BYTES = 256
 
 
 class Block(NamedTuple):
@@ -37,6 +45,22 @@ class Prompt(NamedTuple):
     size_bytes: int
 
 
+def without_billing_line(call: Call) -> Call:
+    """Remove Claude Code's billing line from a Messages request, as it defeats prefix caches. Raises InvalidInput."""
+    given = call.fields.get("system")
+    if given is None or not _FIND_BILLING_LINE(memoryview(given)[:_BILLING_LINE_WITHIN_BYTES]):
+        return call
+    match msgspec.json.decode(given):
+        case str(text):
+            system: object = _BILLING_LINE.sub("", text)
+        case [{"text": str(text)} as first, *others]:
+            rest = _BILLING_LINE.sub("", text)
+            system = [{**first, "text": rest}, *others] if rest else others
+        case _:
+            return call
+    return msgspec.structs.replace(call, body=encode({**call.fields, "system": system}))
+
+
 def prompt_of(call: Call) -> Prompt:
     """Split a request's prompt into blocks.
 
@@ -44,6 +68,7 @@ def prompt_of(call: Call) -> Prompt:
     only at the end thus share a key, and that of a conversation changes only when its length doubles.
     """
     try:
+        call = without_billing_line(call) if call.form == "messages" else call
         text = memoryview(b"".join([call.fields.get(name, b"") for name in _PROMPT_FIELDS]))
     except InvalidInput:
         return Prompt(call.model, [], 0, 0)  # the server reports the invalid body

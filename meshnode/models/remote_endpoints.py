@@ -108,7 +108,8 @@ class RemoteEndpoint:
     async def answer(self, call: Call) -> Answer:
         """Send a request to the peer."""
         if call.form in NATIVE_ONLY and not self.advertised.upstream:
-            raise RemoteError(f"this node's release lacks /v1/{PATHS[call.form]}; upgrade it", code="bad_answer")
+            path = PATHS.get(call.form, "responses/ID")
+            raise RemoteError(f"this node's release lacks /v1/{path}; upgrade it", code="bad_answer")
         flow = flow_of(call)
         if not self._window.try_enter(flow):
             with clock_stopped(call.origin.mark):

@@ -26,8 +26,10 @@ from meshnode.models.response_stream import ByteStream, CompletionCallback, Resp
 from meshnode.models.usage_types import Usage as Usage
 from meshnode.models.usage_types import UsageDetails as UsageDetails
 
-#: A request's API format, which determines its path under /v1.
-Form: TypeAlias = Literal["chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens"]
+#: A request's API format, which determines its path under /v1. For "stored_response", see `stored_responses`.
+Form: TypeAlias = Literal[
+    "chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens", "stored_response"
+]
 PATHS: Mapping[Form, str] = {
     "chat": "chat/completions",
     "responses": "responses",
@@ -38,7 +40,9 @@ PATHS: Mapping[Form, str] = {
     "count_tokens": "messages/count_tokens",
 }
 #: Formats that are never translated (`native_formats`).
-NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens"})
+NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens", "stored_response"})
+#: Formats that are free, and so bypass limits and statistics.
+UNMETERED: frozenset[Form] = frozenset({"count_tokens", "stored_response"})
 #: Formats that generate no tokens, and so never stream.
 INPUT_ONLY: frozenset[Form] = frozenset({"embeddings", "rerank", "count_tokens"})
 ANTHROPIC_FORMS: frozenset[Form] = frozenset({"messages", "count_tokens"})

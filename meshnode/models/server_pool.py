@@ -1,4 +1,4 @@
-"""Several servers for one model on one node, such as one for each GPU.
+"""Several servers for one model on one node, such as one for each GPU, or one server with several API keys.
 
 Peers see a single endpoint with the slots of all healthy servers, and this node balances among them. A failed request
 moves to the next server immediately, unless it is invalid. Only the originating node retries, and a retry that may be
@@ -38,7 +38,10 @@ class ServerPool:
         self.settings = settings
         self.servers = servers
         self.statistics = EndpointStatistics(changed)
-        self._by_url = {str(server.settings.base): server for server in servers}
+        self._by_url: dict[str, Endpoint] = {}
+        for index, server in enumerate(servers):
+            url = str(server.settings.base)
+            self._by_url[f"{url} {index}" if url in self._by_url else url] = server
         self._balancer = PrefixBalancer()
         self._failed: OrderedDict[int, list[str]] = OrderedDict()  # servers that failed a request, by its body's hash
         self._version = 0
@@ -129,10 +132,10 @@ class ServerPool:
         )
 
     def has_same_settings(self, other: object) -> bool:
-        """Return whether both pools have the same settings and API key."""
+        """Return whether both pools have the same settings and API keys."""
         if not isinstance(other, ServerPool):
             return False
-        return self.settings == other.settings and self.servers[0].has_same_settings(other.servers[0])
+        return self.settings == other.settings and all(map(Endpoint.has_same_settings, self.servers, other.servers))
 
     async def retire(self) -> None:
         """Wait for in-flight requests, then close the servers' endpoints."""

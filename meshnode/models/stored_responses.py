@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
+from urllib.parse import quote
 
 import msgspec
 
@@ -21,6 +22,7 @@ from meshnode.models.request_types import Answer, Call
 from meshnode.models.response_stream import EventFilter
 
 MAX_IDS = 32_768  # per endpoint
+_RESPONSE_ID = re.compile(r"\w[\w=.:-]{0,2047}", re.ASCII)  # cannot name another path
 _ID = re.compile(rb'"id":\s*"([^"\\]+)"')  # quotes in generated text are escaped, so they do not match
 
 
@@ -32,6 +34,31 @@ class HoldsResponse(Request[bool], array_like=True, frozen=True):
 
     model: str
     id: str
+
+
+class StoredResponseRequest(msgspec.Struct, frozen=True):
+    """The body of a "stored_response" call, which fetches or cancels a response. query: as the client sent it."""
+
+    id: str
+    cancel: bool = False
+    query: str = ""
+
+    @classmethod
+    def of(cls, call: Call) -> StoredResponseRequest:
+        """Decode a call's body. Raises InvalidInput."""
+        try:
+            request = msgspec.json.decode(call.body, type=cls)
+        except UNDECODABLE as error:
+            raise InvalidInput(f"not a request for a stored response: {error}") from None
+        if not _RESPONSE_ID.fullmatch(request.id):
+            raise InvalidInput("this is not a response id; use the `id` of a response")
+        return request
+
+    @property
+    def path(self) -> str:
+        """The upstream path under /v1."""
+        query = f"?{quote(self.query, safe='=&%+')}" if self.query else ""
+        return f"responses/{self.id}{'/cancel' if self.cancel else ''}{query}"
 
 
 class _Item(msgspec.Struct):
@@ -52,7 +79,7 @@ _decode_references = msgspec.json.Decoder(_References).decode
 def reference_of(call: Call) -> str | None:
     """Return the id of the server-side state that a request depends on, if any."""
     if call.form != "responses":
-        return None
+        return StoredResponseRequest.of(call).id if call.form == "stored_response" else None
     try:
         request = _decode_references(call.body)
     except UNDECODABLE:

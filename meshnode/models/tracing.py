@@ -21,6 +21,7 @@ _OPERATIONS: dict[Form, str] = {  # all others are chats
     "completions": "text_completion",
     "rerank": "rerank",
     "count_tokens": "count_tokens",
+    "stored_response": "stored_response",
 }
 
 

@@ -39,12 +39,15 @@ CLIENTS = {
 }
 #: These clients do not send a tool's image over chat completions, to any server.
 NO_TOOL_IMAGES_IN_CHAT = ("agents_client", "vercel_client")
-TABLE_HEAD = "| client | client's API | chat-only server | OpenAI | Anthropic | Gemini |\n|---|---|---|---|---|---|\n"
+TABLE_HEAD = (
+    "| client | client's API | chat-only server | OpenAI | Responses-only model | Anthropic | Gemini |\n"
+    "|---|---|---|---|---|---|---|\n"
+)
 
 
 def respond(model: str, path: str, body: dict[str, Any]) -> tuple[int, Any]:
     api, _, protocol = model.partition("-to-")
-    protocol = "chat" if path.endswith("completions") else protocol
+    protocol = "chat" if path.endswith("completions") else protocol.removesuffix("-only")
     status, content = upstreams.respond(protocol, path, body, translated=api not in (protocol, "completions"))
     return status, upstreams.cut(content) if "<cut>" in json.dumps(body) else content
 

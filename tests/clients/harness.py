@@ -20,6 +20,7 @@ API_KEY = "made-up-key-for-the-client-tests-0123456789"
 UPSTREAMS = {
     "chat": ("openai", "local", ("chat/completions", "completions")),
     "responses": ("openai", "gpt-5", ("responses", "chat/completions", "completions")),
+    "responses-only": ("openai", "gpt-5.3-codex", ("responses",)),
     "messages": ("anthropic", "claude-sonnet-4-6", ("messages",)),
     "gemini": ("gemini", "gemini-3-flash-preview", ("models/",)),
 }

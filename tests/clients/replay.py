@@ -206,7 +206,8 @@ def main(folder: str) -> None:
             own, checks = exchange.protocol, []
             if own in PATHS:
                 checks.append((replay.pass_through, own))
-                checks += [(replay.translate_request, name) for name in UPSTREAMS if name not in (own, "responses")]
+                skipped = (own, "responses", "responses-only")
+                checks += [(replay.translate_request, name) for name in UPSTREAMS if name not in skipped]
             if own != "responses":
                 checks += [(replay.translate_response, api) for api in PATHS if api != own]
             for check, target in checks:

@@ -39,6 +39,7 @@ def validate(protocol: str, body: dict[str, Any]) -> None:
     schema = {
         "chat": completion_create_params.CompletionCreateParamsBase,
         "messages": message_create_params.MessageCreateParamsBase,
+        "responses": response_create_params.ResponseCreateParamsBase,
     }[protocol]
     if problem := _mismatch(body, schema, "request"):
         raise ValueError(problem)

@@ -31,6 +31,8 @@ def respond(protocol: str, path: str, body: dict[str, Any], *, translated: bool)
         if protocol == "gemini":
             return 200, _gemini(body, streamed)
         handlers = {"chat/completions": _chat, "completions": _completions, "responses": _responses}
+        if path == "responses" and translated:
+            _require_reasoning(body)
         return 200, handlers.get(path, _messages)(body)
     except ValueError as error:
         return 400, {"type": "error", "error": {"type": "invalid_request_error", "message": f"upstream: {error}"}}
@@ -106,10 +108,19 @@ def _chat(body: dict[str, Any]) -> Any:
     return [*({**head, "choices": [choice]} for choice in choices), {**head, "choices": [], "usage": usage}, "[DONE]"]
 
 
+def _require_reasoning(body: dict[str, Any]) -> None:
+    kinds = [item["type"] for item in body["input"]]
+    if "function_call" in kinds:
+        signed = [item.get("encrypted_content") for item in body["input"][: kinds.index("function_call")]]
+        _require(SIGNATURE in signed, "a function call without its reasoning item")
+
+
 def _responses(body: dict[str, Any]) -> Any:
     text, calls = _plan(body, "function_call_output" in json.dumps(body["input"]), body.get("text"))
     part = {"type": "output_text", "text": text, "annotations": []}
     output = [{"type": "message", "id": _id("msg"), "role": "assistant", "status": "completed", "content": [part]}]
+    if calls and "reasoning.encrypted_content" in (body.get("include") or ()):
+        output.insert(0, {"type": "reasoning", "id": _id("rs"), "summary": [], "encrypted_content": SIGNATURE})
     for name, arguments in calls:
         ids = {"id": _id("fc"), "call_id": _id("call"), "status": "completed"}
         output.append({"type": "function_call", **ids, "name": name, "arguments": json.dumps(arguments)})
@@ -134,6 +145,8 @@ def _response_events(response: dict[str, Any]) -> Iterator[tuple[str, dict[str, 
             yield "output_item.added", {"output_index": index, "item": {**item, "content": []}}
             yield "content_part.added", {**position, "content_index": 0, "part": {**part, "text": ""}}
             yield "output_text.delta", {**position, "content_index": 0, "delta": part["text"], "logprobs": []}
+        elif item["type"] == "reasoning":
+            yield "output_item.added", {"output_index": index, "item": {**item, "encrypted_content": None}}
         else:
             yield "output_item.added", {"output_index": index, "item": {**item, "arguments": ""}}
             yield "function_call_arguments.delta", {**position, "delta": item["arguments"]}

@@ -12,10 +12,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from consensus.machines.ledger import Rules
 from meshnode.core.config.limits import check_tokens, read_limits
@@ -29,6 +31,12 @@ _LIMITS = ("requests_per_minute", "tokens_per_minute", "parallel_in_all", "budge
 _MAX_VALUE = 1_000_000_000_000
 _SECRETS = ("key", "api_key", "token")
 _ONE_MODEL_FIELDS = ("model", "any_of", *_LIMITS)
+_HEADER_NAME, _HEADER_VALUE = re.compile(r"[\w.-]+", re.ASCII), re.compile(r"[ -~]*")
+_SECRET_HEADER = re.compile(r"auth|key$|token$|secret|cookie|password", re.I)
+_TRANSPORT_HEADERS = ("host", "connection", "content-length", "content-type", "transfer-encoding", "accept-encoding")
+#: Routing and accounting depend on these.
+_FIXED_PARAMS = ("model", "stream", "messages", "input", "prompt", "background", "previous_response_id")
+_LISTABLE = {"base": "URL", "key_file": "file", "key_env": "variable"}
 _GROUP_FIELDS = ("any_of", "floor", "examples", "metric", "second_usd")
 
 
@@ -46,6 +54,10 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     any_of: makes this a model group, served by one of the listed models. The default model comes first.
     floor: the minimum fraction of `examples` (a data file) that a group member must get right, by `metric`.
     second_usd: the cost assigned to one second of latency when comparing group members.
+    apis: the API formats that an OpenAI-compatible server gets untranslated. None: detect them.
+    context_tokens, max_output_tokens: the model's token limits. None: the server's, or the listed ones.
+    default_params, forced_params, dropped_params: request parameters, named as in chat completions.
+    headers, header_env: extra request headers, by value or by the environment variable that holds a secret value.
     hedge: also send an unusually slow request to another node's endpoint. Both may be billed.
     connect_timeout_s, timeout_s: timeouts for connecting, and for the whole request.
     first_token_timeout_s, gap_timeout_s: timeouts for a stream's first token, and between tokens.
@@ -75,6 +87,26 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     first_token_timeout_s: float = 120.0
     gap_timeout_s: float = 60.0
     timeout_s: float = 600.0
+    apis: tuple[Literal["chat", "responses", "messages"], ...] | None = None
+    context_tokens: int | None = None
+    max_output_tokens: int | None = None
+    default_params: dict[str, Any] = {}
+    forced_params: dict[str, Any] = {}
+    dropped_params: tuple[str, ...] = ()
+    headers: dict[str, str] = {}
+    header_env: dict[str, str] = {}
+
+    def secret_headers(self) -> dict[str, str]:
+        """Read the headers in `header_env`. Raises ConfigError if one is missing or invalid."""
+        found = {name: os.environ.get(variable, "").strip() for name, variable in self.header_env.items()}
+        for name, value in found.items():
+            if not value or not _HEADER_VALUE.fullmatch(value):
+                raise ConfigError(f"header_env {self.header_env[name]}: no valid header value found")
+        return found
+
+    def extra_headers(self) -> dict[str, str]:
+        """Return all configured headers, by lower-case name. Raises ConfigError."""
+        return {name.lower(): value for name, value in (self.headers | self.secret_headers()).items()}
 
     def key(self) -> str | None:
         """Read the API key. Raises ConfigError if it is missing or invalid."""
@@ -100,14 +132,19 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class PoolSettings(ModelSettings, frozen=True, kw_only=True):
-    """Settings of a section whose `base` lists several servers. `base` is the first of `bases`."""
+    """Settings of a section that lists several servers or keys. `base`, `key_file` and `key_env` hold the first."""
 
-    bases: tuple[str, ...]
+    bases: tuple[str | None, ...]
+    key_files: tuple[str | None, ...]
+    key_envs: tuple[str | None, ...]
 
     def servers(self) -> list[ModelSettings]:
-        """Return the settings of each of the model's servers."""
+        """Return the settings of each combination of a server and a key."""
         shared = {field: getattr(self, field) for field in ModelSettings.__struct_fields__}
-        return [ModelSettings(**{**shared, "base": base}) for base in self.bases]
+        combinations = product(self.bases, self.key_files, self.key_envs)
+        return [
+            replace(ModelSettings(**shared), base=url, key_file=file, key_env=env) for url, file, env in combinations
+        ]
 
 
 class JobKeySettings(ModelSettings, frozen=True, kw_only=True):
@@ -215,8 +252,12 @@ def resolve_paths(models: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 
 
 def _resolve_section_paths(section: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    files = {name: section[name] for name in ("key_file", "examples") if isinstance(section.get(name), str)}
-    return {**section, **{name: str(folder / file) for name, file in files.items()}}
+    def resolved(file: Any) -> Any:
+        if isinstance(file, list | tuple):
+            return [*map(resolved, file)]
+        return str(folder / file) if isinstance(file, str) else file
+
+    return {name: resolved(value) if name in ("key_file", "examples") else value for name, value in section.items()}
 
 
 def checked(name: str, values: Any) -> ModelSettings:
@@ -234,7 +275,7 @@ def checked(name: str, values: Any) -> ModelSettings:
         vendor = WILDCARDS[name]
         has_key = "key_file" in values or "key_env" in values
         values = {"api": vendor.name, **({} if has_key else {"key_env": vendor.key_variables[0]}), **values}
-    if isinstance(values.get("base"), list | tuple):
+    if any(isinstance(values.get(field), list | tuple) for field in _LISTABLE):
         return _checked_pool(name, values)
     settings = parse_section(f"models.{name}", values, ModelSettings)
     if settings.any_of:
@@ -257,17 +298,53 @@ def checked(name: str, values: Any) -> ModelSettings:
     for field in ModelSettings.__struct_fields__:
         if field.endswith("_s") and not getattr(settings, field) > 0:
             raise ConfigError(f"models.{name}.{field}: must be above 0, got {getattr(settings, field)}")
+    _check_profile(f"models.{name}", settings)
     return settings
 
 
+def _check_profile(where: str, settings: ModelSettings) -> None:
+    """Validate the settings that describe the server and adjust its requests."""
+    if settings.apis is not None and settings.api not in ("openai", "azure"):
+        raise ConfigError(f"{where}.apis: applies only to api = openai or azure; remove it")
+    if settings.apis is not None and not {"chat", "responses"} & {*settings.apis}:
+        raise ConfigError(f"{where}.apis: must include chat or responses; for Messages alone, set api = anthropic")
+    for field in ("context_tokens", "max_output_tokens"):
+        if (tokens := getattr(settings, field)) is not None and not 0 < tokens < 1 << 31:
+            raise ConfigError(f"{where}.{field}: must be a number of tokens above 0, got {tokens}")
+    for field in ("default_params", "forced_params", "dropped_params"):
+        for parameter in getattr(settings, field):
+            if parameter in _FIXED_PARAMS:
+                raise ConfigError(f"{where}.{field}: cannot change {parameter}; remove it")
+    for header in (*settings.headers, *settings.header_env):
+        if header.lower() in _TRANSPORT_HEADERS or not _HEADER_NAME.fullmatch(header):
+            raise ConfigError(f"{where}: the header {header!r} cannot be set; remove it")
+    for header, value in settings.headers.items():
+        if _SECRET_HEADER.search(header):
+            raise ConfigError(f"{where}.headers: inline secrets are not allowed; put {header} in header_env")
+        if not _HEADER_VALUE.fullmatch(value):
+            raise ConfigError(f"{where}.headers: the value of {header} must be printable ASCII")
+
+
 def _checked_pool(name: str, values: Mapping[str, Any]) -> ModelSettings:
-    """Validate a section whose `base` is a list. A URL that is listed twice counts once."""
-    if not values["base"] or not all(isinstance(base, str) for base in values["base"]):
-        raise ConfigError(f"models.{name}.base: must be a URL, or a list of one or more URLs")
-    servers = {base.rstrip("/"): checked(name, {**values, "base": base}) for base in values["base"]}
-    first, *others = servers.values()
-    bases = tuple(str(server.base) for server in servers.values())
-    return PoolSettings(**msgspec.structs.asdict(first), bases=bases) if others else first
+    """Validate a section that lists servers or keys. An entry that is listed twice counts once."""
+    lists: dict[str, tuple[Any, ...]] = {}
+    for field, what in _LISTABLE.items():
+        if not isinstance(given := values.get(field), list | tuple):
+            lists[field] = (given,)
+        elif given and all(isinstance(one, str) for one in given):
+            lists[field] = tuple({one.rstrip("/"): one for one in given}.values())
+        else:
+            raise ConfigError(f"models.{name}.{field}: must be a {what}, or a list of one or more {what}s")
+    if values.get("key_file") is not None:  # which takes precedence
+        lists["key_env"] = lists["key_env"][:1]
+    first, *others = [
+        checked(name, {**values, **{field: one for field, one in zip(lists, choice, strict=True) if one is not None}})
+        for choice in product(*lists.values())
+    ]
+    if not others:
+        return first
+    bases, key_files, key_envs = lists.values()
+    return PoolSettings(**msgspec.structs.asdict(first), bases=bases, key_files=key_files, key_envs=key_envs)
 
 
 def _check_group(name: str, settings: ModelSettings, values: Mapping[str, Any]) -> None:

@@ -26,10 +26,14 @@ class ConfiguredSecrets:
     def add_settings(self, settings: Mapping[str, Any], folder: Path) -> None:
         """Add the secrets of settings in JSON or TOML form. Relative paths start at `folder`."""
         for name, value in settings.items():
-            if isinstance(value, Mapping):
+            if name == "header_env" and isinstance(value, Mapping):
+                self.add_settings({"key_env": list(value.values())}, folder)
+            elif isinstance(value, Mapping):
                 self.add_settings(value, folder)
             elif isinstance(value, list | tuple):
-                self.values.update(secret for one in value if isinstance(one, str) for secret in url_secrets(one))
+                for one in value:
+                    if isinstance(one, str):
+                        self.add_settings({name: one}, folder)
             elif not isinstance(value, str):
                 continue
             elif name in _FILE_SETTINGS:

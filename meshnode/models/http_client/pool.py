@@ -35,7 +35,8 @@ class HttpTransport(Protocol):
 class HttpConnectionPool:
     """Connection pool for one model server. Paths are relative to `base`, "http(s)://host[:port]/path".
 
-    headers: credentials, sent with each request but never to another origin. Raises ConfigError for an invalid URL.
+    headers: credentials and the like, sent with each request but never to another origin. Raises ConfigError for an
+    invalid URL.
     """
 
     def __init__(self, base: str, headers: Mapping[str, str], *, connect_timeout_s: float = 5.0) -> None:
@@ -60,9 +61,9 @@ class HttpConnectionPool:
         """
         return self._request("POST", path, {**_HEADERS, **_validated(headers)} if headers else _HEADERS, body)
 
-    async def get(self, path: str) -> UpstreamResponse:
-        """Send a GET request, for a probe: redirects are not followed. Raises the same errors as `post`."""
-        return await self._request("GET", path, _HEADERS, b"")
+    async def get(self, path: str, headers: Mapping[str, str] | None = None) -> UpstreamResponse:
+        """Send a GET request; redirects are not followed. Raises the same errors as `post`."""
+        return await self._request("GET", path, {**_HEADERS, **(headers or {})}, b"")
 
     async def is_there(self) -> bool:
         """Probe the server with a free request; any status below 500 counts as healthy, as does 501 (no such route)."""

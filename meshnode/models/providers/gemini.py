@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
+from meshnode.models.endpoint_profile import EndpointProfile
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.http_responses import as_openai, buffered_response, includes_usage, streamed_response
@@ -33,7 +34,9 @@ class Gemini:
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
         headers = {"x-goog-api-key": key} if key is not None else {}
         self._model = settings.model
+        headers = {**settings.extra_headers(), **headers}
         self._server = HttpConnectionPool(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
+        self.profile = EndpointProfile(settings, self.forms, self._server, "models?pageSize=1000")
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""

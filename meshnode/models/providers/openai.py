@@ -12,10 +12,14 @@ from typing import Any
 import msgspec
 
 from meshnode.core.config.models import ModelSettings
+from meshnode.models.endpoint_profile import EndpointProfile
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode
-from meshnode.models.providers.http_responses import buffered_response, streamed_response
+from meshnode.models.providers.http_responses import buffered_response, forwarded_headers, streamed_response
 from meshnode.models.request_types import PATHS, Answer, Call, Form
+from meshnode.models.stored_responses import StoredResponseRequest
+from meshnode.models.upstream_errors import NO_SUCH_PATH
+from meshnode.models.verdicts import VERDICT, Verdict
 
 BASE = "https://api.openai.com/v1"
 
@@ -23,7 +27,7 @@ BASE = "https://api.openai.com/v1"
 class OpenAI:
     """Provider for an OpenAI-compatible API."""
 
-    forms: Collection[Form] = tuple(PATHS)
+    forms: Collection[Form] = (*PATHS, "stored_response")
 
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
         headers = {}
@@ -31,14 +35,20 @@ class OpenAI:
             headers = {"api-key": key} if settings.api == "azure" else {"authorization": f"Bearer {key}"}
         self._model = settings.model
         self._reports_usage = True
+        headers = {**settings.extra_headers(), **headers}
         self._server = HttpConnectionPool(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
+        self.profile = EndpointProfile(settings, self.forms, self._server)
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
+        if call.form == "stored_response":
+            return await self._stored_response(call)
         return buffered_response(await self._post(call, {}))
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
+        if call.form == "stored_response":
+            return await self._stored_response(call)
         if call.form not in ("chat", "completions") or not self._reports_usage:
             return await self._stream(call, {}, show=True)
         given = call.fields.get("stream_options")
@@ -63,6 +73,16 @@ class OpenAI:
     async def aclose(self) -> None:
         """Close all connections."""
         await self._server.aclose()
+
+    async def _stored_response(self, call: Call) -> Answer:
+        request = StoredResponseRequest.of(call)
+        reply = await (self._server.post(request.path, b"") if request.cancel else self._server.get(request.path))
+        if reply.status == 200 and reply.body is not None:  # the object of a failed response is not an error here
+            return Answer(200, reply.body, headers=forwarded_headers(reply.headers))
+        response = await streamed_response(reply) if call.stream else buffered_response(reply)
+        if response.status in NO_SUCH_PATH:  # the id is missing, not the model
+            response.headers = {**response.headers, VERDICT: Verdict.UNSUPPORTED.value}
+        return response
 
     async def _stream(self, call: Call, changes: dict[str, Any], *, show: bool) -> Answer:
         return await streamed_response(await self._post(call, changes), show_usage=show)

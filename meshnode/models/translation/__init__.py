@@ -8,6 +8,7 @@ named for the request direction and also translate the responses back:
     responses_to_chat    for clients of the Responses API (responses are in responses_output)
     chat_to_anthropic    for Anthropic endpoints
     chat_to_gemini       for Gemini endpoints, including embeddings
+    chat_to_responses    for OpenAI's models, where they require the Responses API
     standard_chat        for OpenAI-compatible endpoints, which lack the extensions
 
 `fields` lists the request fields that are translated, ignored and rejected. Unknown fields pass through.

@@ -33,7 +33,9 @@ from meshnode.models.translation.recent_output import recent_output
 from meshnode.models.translation.stream import Translator
 
 MIN_THINKING_TOKENS = 1024
-MAX_TOKENS = 4096  # Anthropic requires max_tokens, and all its models accept this value
+#: The longest output of Claude models from each version on.
+_MAX_OUTPUT_TOKENS = (((4, 6), 128_000), ((3, 7), 64_000), ((3, 5), 8192), ((0, 0), 4096))
+_OTHER_OUTPUT_TOKENS = 32_000  # of Opus 4 and 4.1; also assumed for a model of unknown family
 _FINISHED = {
     "end_turn": "stop",
     "stop_sequence": "stop",
@@ -50,12 +52,27 @@ _TOOL_USE_ID = re.compile(r"[a-zA-Z0-9_-]+")
 _JSON_ONLY = "Respond with a single JSON object and nothing else. Do not wrap it in a code fence."
 
 
+def _version_of(model: str) -> tuple[int, int] | None:
+    found = _VERSION.search(model)
+    return None if found is None else (int(found[1]), int(found[2] or 0))
+
+
+def usual_max_output(model: str) -> int:
+    """Return the longest output of a model's family, for a server that does not state it."""
+    version = _version_of(model)
+    if version is None or ("opus" in model and (4, 0) <= version < (4, 5)):
+        return _OTHER_OUTPUT_TOKENS
+    return next(tokens for since, tokens in _MAX_OUTPUT_TOKENS if version >= since)
+
+
 @reading_request()
-def to_messages(body: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a chat request, whose `model` is the upstream name. Raises InvalidInput for unsupported features."""
+def to_messages(body: Mapping[str, Any], max_output: int | None = None) -> dict[str, Any]:
+    """Convert a chat request, whose `model` is the upstream name. Raises InvalidInput for unsupported features.
+
+    max_output: the limit for a request that sets none, since Anthropic requires one.
+    """
     payload = CHAT_TO_ANTHROPIC.apply(body)
-    found = _VERSION.search(body["model"])
-    version = (int(found[1]), int(found[2] or 0)) if found else (5, 0)  # assume that an alias names a current model
+    version = _version_of(body["model"]) or (5, 0)  # assume that an alias names a current model
     system: list[dict[str, Any]] = []
     messages = payload["messages"] = []
     for message in messages_of(body):
@@ -91,11 +108,11 @@ def to_messages(body: Mapping[str, Any]) -> dict[str, Any]:
             system.append({"type": "text", "text": _JSON_ONLY + shape})
     if system:
         payload["system"] = _compact(system)
-    limit = body.get("max_completion_tokens") or body.get("max_tokens")
+    limit = body.get("max_completion_tokens") or body.get("max_tokens") or max_output or usual_max_output(body["model"])
     if effort := body.get("reasoning_effort"):
         _apply_effort(payload, effort, version, limit)
     payload |= only(body, "thinking")
-    payload["max_tokens"] = limit or MAX_TOKENS + payload.get("thinking", {}).get("budget_tokens", 0)
+    payload["max_tokens"] = limit
     disable_thinking_if_lost(payload)
     return payload
 
@@ -104,7 +121,7 @@ def _configure_output(payload: dict[str, Any], **options: Any) -> None:
     payload["output_config"] = options | payload.get("output_config", {})
 
 
-def _apply_effort(payload: dict[str, Any], effort: str, version: tuple[int, int], limit: int | None) -> None:
+def _apply_effort(payload: dict[str, Any], effort: str, version: tuple[int, int], limit: int) -> None:
     """Set the effort level on models that have one, and a thinking budget on older ones."""
     if not (budget := budget_of(effort)):
         return
@@ -113,7 +130,7 @@ def _apply_effort(payload: dict[str, Any], effort: str, version: tuple[int, int]
         "temperature": payload.get("temperature", 1) != 1,
         "top_p": payload.get("top_p", 1) < 0.95,
         "top_k": "top_k" in payload,
-        "max_tokens": limit is not None and limit <= MIN_THINKING_TOKENS,
+        "max_tokens": limit <= MIN_THINKING_TOKENS,
     }
     conflict = next((name for name, applies in conflicts.items() if applies), None)
     if version >= (4, 6) or "opus-4-5" in payload["model"]:
@@ -123,7 +140,7 @@ def _apply_effort(payload: dict[str, Any], effort: str, version: tuple[int, int]
     elif conflict is not None:
         raise InvalidInput(f"reasoning_effort: this model cannot think with this {conflict}; remove one of the two")
     else:
-        budget = min(budget, max(MIN_THINKING_TOKENS, limit // 2)) if limit else budget
+        budget = min(budget, max(MIN_THINKING_TOKENS, limit // 2))
         payload["thinking"] = {"type": "enabled", "budget_tokens": budget}
 
 

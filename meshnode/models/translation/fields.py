@@ -65,6 +65,13 @@ CHAT_TO_GEMINI = FieldPolicy(
     ignored=_CHAT_HINTS + "cache_control safety_identifier user",
     rejected=_CHAT_REJECTED,
 )
+CHAT_TO_RESPONSES = FieldPolicy(
+    copied=_CACHE_HINTS + "model stream temperature top_p metadata moderation safety_identifier service_tier store "
+    "user",
+    translated=_CHAT + "parallel_tool_calls verbosity",
+    ignored="cache_control frequency_penalty prediction presence_penalty seed top_k",
+    rejected="audio function_call functions logit_bias logprobs modalities n top_logprobs web_search_options",
+)
 MESSAGES_TO_CHAT = FieldPolicy(
     copied="model stream temperature top_p top_k thinking cache_control",
     translated="messages system max_tokens stop_sequences tools tool_choice output_config output_format",

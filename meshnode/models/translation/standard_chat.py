@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from meshnode.models.translation.content import parts_of, text_of, without
+from meshnode.errors import InvalidInput
+from meshnode.models.translation.content import messages_of, parts_of, text_of, without
 from meshnode.models.translation.failures import reading_request
 from meshnode.models.translation.fields import unsupported
 from meshnode.models.translation.reasoning import effort_of
@@ -55,14 +56,57 @@ def _part(part: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_completion_tokens(request: Mapping[str, Any]) -> dict[str, Any]:
-    """Rename `max_tokens`, as OpenAI's reasoning models require."""
-    return {"max_completion_tokens" if name == "max_tokens" else name: value for name, value in request.items()}
+    """Rename `max_tokens`, as OpenAI's reasoning models require. A limit under the newer name takes precedence."""
+    renamed = without(request, ["max_tokens"])
+    return {"max_completion_tokens": request["max_tokens"], **renamed} if "max_tokens" in request else renamed
 
 
-def adapt_to_rejection(request: dict[str, Any], error: bytes) -> dict[str, Any] | None:
-    """Return the request without a field that the error response names, or None if that changes nothing."""
-    if "max_tokens" in request and b"max_completion_tokens" in error:
-        return with_completion_tokens(request)
+def without_named(request: dict[str, Any], error: bytes) -> dict[str, Any] | None:
+    """Return the request without the optional fields that an error response names, or None if that changes nothing."""
     named = [name for name in OPTIONAL_FIELDS if name.encode() in error]
     adapted = {**without(request, named), "messages": [without(message, named) for message in request["messages"]]}
     return None if adapted == request else adapted
+
+
+def without_late_system(request: dict[str, Any]) -> dict[str, Any]:
+    """Leave one system message at the start, as the chat templates of Qwen and others require.
+
+    Later ones become user text in place. Moving them to the start would change the prefix that the server has cached.
+    A malformed request is returned unchanged, for the server to reject.
+    """
+    try:
+        with reading_request():
+            return {**request, "messages": _with_one_system(messages_of(request))}
+    except InvalidInput:
+        return request
+
+
+def _with_one_system(given: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    messages: list[dict[str, Any]] = []
+    notes: list[Any] = []  # the content of late system messages, which must not separate a tool call from its result
+
+    def add(role: str, content: Any) -> None:
+        if messages and messages[-1]["role"] == role:  # some templates require alternating roles
+            parts = [*parts_of(messages[-1].get("content")), *parts_of(content)]
+            is_text = all(part["type"] == "text" for part in parts)
+            messages[-1] = {**messages[-1], "content": text_of(parts) if is_text else parts}
+        else:
+            messages.append({"role": role, "content": content})
+
+    for message in given:
+        if message["role"] in ("system", "developer"):
+            if all(one["role"] == "system" for one in messages):
+                add("system", message["content"])
+            else:
+                notes.append(message["content"])
+            continue
+        if notes and message["role"] != "tool":
+            for content in [*notes, message["content"]] if message["role"] == "user" else notes:
+                add("user", content)
+            notes = []
+            if message["role"] == "user":
+                continue
+        messages.append(message)
+    for content in notes:
+        add("user", content)
+    return messages

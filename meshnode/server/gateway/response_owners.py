@@ -21,7 +21,7 @@ from meshnode.core.sse import data_of
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.request_types import Answer, Call
-from meshnode.models.stored_responses import EventObserver
+from meshnode.models.stored_responses import EventObserver, StoredResponseRequest
 from meshnode.server.gateway.app import Models, Offer
 from meshnode.server.gateway.authentication import CredentialError
 
@@ -72,10 +72,10 @@ class ResponseOwners:
 
     def ask(self, call: Call) -> Awaitable[Answer]:
         """Send a request, unless it refers to another user's response."""
-        return self._send_checked(call) if call.form == "responses" else self._models.ask(call)
+        return self._send_checked(call) if call.form in ("responses", "stored_response") else self._models.ask(call)
 
     async def _send_checked(self, call: Call) -> Answer:
-        user, ids = call.origin.user, _references(call.body)
+        user, ids = call.origin.user, _references(call)
         if self._has_other_owner(user, ids) or await self._query_peers(user, ids):
             raise CredentialError(
                 "forbidden",
@@ -83,6 +83,8 @@ class ResponseOwners:
                 f"user:{user}" if user else "shared-key",
             )
         response = await self._models.ask(call)
+        if call.form == "stored_response":  # fetching it does not make a user its owner
+            return response
 
         def observe(event: bytes) -> None:
             if b'"id"' in event:
@@ -122,10 +124,12 @@ class ResponseOwners:
         return any(await asyncio.gather(*map(query, peers)))
 
 
-def _references(body: bytes) -> list[str]:
+def _references(call: Call) -> list[str]:
     """Return every stored id that a request names. Parses leniently, so that an odd field cannot hide one."""
+    if call.form == "stored_response":
+        return [StoredResponseRequest.of(call).id]
     try:
-        request = json.loads(body)
+        request = json.loads(call.body)
     except (ValueError, RecursionError):
         raise InvalidInput("the body is not valid JSON") from None
     items = request["input"] if isinstance(request.get("input"), list) else []

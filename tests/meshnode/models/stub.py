@@ -39,6 +39,7 @@ class Stub:
         self._handlers = list(handlers)
         self._tls = tls
         self.asked: list[RecordedRequest] = []
+        self.models: list[dict[str, Any]] | None = []  # the model list; None leaves its requests to the handlers
         self.connections = 0
         self.in_flight = self.most_in_flight = 0
         self.port = 0
@@ -91,6 +92,10 @@ class Stub:
         method, path, _ = request_line.split(" ")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         body = await reader.readexactly(int(headers.get("content-length", "0")))
+        if method == "GET" and self.models is not None and path.partition("?")[0].endswith("/models"):
+            text = json.dumps({"object": "list", "data": self.models}).encode()
+            writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(text), text))
+            return True
         recorded = RecordedRequest(method, path, headers, body, asyncio.Event())
         self.asked.append(recorded)
         handler = self._handlers.pop(0) if len(self._handlers) > 1 else self._handlers[0]

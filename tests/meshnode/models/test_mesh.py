@@ -329,6 +329,7 @@ async def test_blocking_api_works_without_peers() -> None:
 async def test_local_server_discovery_is_opt_in(monkeypatch: pytest.MonkeyPatch) -> None:
     listed = whole(200, {"object": "list", "data": [{"id": "qwen3:8b"}, {"id": "/srv/a file.gguf"}]})
     async with Stub(listed) as stub, Stub(whole(404, b"<html>", {"content-type": "text/html"})) as other:
+        stub.models = other.models = None
         monkeypatch.setattr(discovery, "DEFAULT_PORTS", {"ours": stub.port, "another": other.port})
         async with Node(Config(port=0, http=False)) as node:
             assert node.models.offers() == []

@@ -274,7 +274,7 @@ async def test_anthropic_chat() -> None:
         )
         (request,) = stub.asked
         assert (request.path, request.headers["anthropic-version"]) == ("/v1/messages", "2023-06-01")
-        assert request.json["max_tokens"] == 4096
+        assert request.json["max_tokens"] == 32_000
         assert [message["role"] for message in request.json["messages"]] == ["user", "assistant", "user"]
         assert request.json["messages"][0]["content"][1]["source"]["media_type"] == "image/png"
         assert (request.json["tool_choice"], request.json["top_k"], request.json["temperature"]) == (
