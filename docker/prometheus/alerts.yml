@@ -109,3 +109,16 @@ groups:
         annotations:
           summary: "The role {{ $labels.role }} is not running on any node"
           action: "meshnode ecosystems shows why it exits. Fix the cause, then run: meshnode ecosystems restart {{ $labels.role }}"
+      - alert: MeshnodeRunStuck
+        expr: meshnode_detached_run_wait_seconds > 600
+        labels: {severity: ticket}
+        annotations:
+          summary: "A detached run on {{ $labels.instance }} has waited for over 10 minutes without progress"
+          action: "meshnode runs status shows what it is waiting for."
+      - alert: MeshnodeRunStranded
+        expr: max(meshnode_detached_runs_stranded) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "No node has continued {{ $value }} detached runs for 10 minutes"
+          action: "meshnode runs status shows why. Start a node that has a copy."

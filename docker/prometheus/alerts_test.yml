@@ -138,3 +138,25 @@ tests:
             exp_annotations:
               summary: "The role inference.cache is not running on any node"
               action: "meshnode ecosystems shows why it exits. Fix the cause, then run: meshnode ecosystems restart inference.cache"
+  - interval: 1m
+    input_series:
+      - {series: 'meshnode_detached_run_wait_seconds{instance="a"}', values: "0+60x15"}
+      - {series: 'meshnode_detached_runs_stranded{instance="a"}', values: "0 2 0 2x12"}
+      - {series: 'meshnode_detached_runs_stranded{instance="b"}', values: "0 2 0 2x12"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MeshnodeRunStuck, exp_alerts: []}
+      - {eval_time: 12m, alertname: MeshnodeRunStranded, exp_alerts: []} # the first was a takeover
+      - eval_time: 12m
+        alertname: MeshnodeRunStuck
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a}
+            exp_annotations:
+              summary: "A detached run on a has waited for over 10 minutes without progress"
+              action: "meshnode runs status shows what it is waiting for."
+      - eval_time: 14m
+        alertname: MeshnodeRunStranded
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: "No node has continued 2 detached runs for 10 minutes"
+              action: "meshnode runs status shows why. Start a node that has a copy."

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shlex
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from meshnode.cli.output import print_json, print_pairs, print_status
+from meshnode.cli.output import failure_pairs, print_json, print_pairs, print_status
+from meshnode.core.text.money import dollars
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -18,19 +20,28 @@ F = TypeVar("F", bound=Callable[..., Any])
 UPLOAD_S = 3600.0  # the node responds only once it has all the data
 
 
+def notify_option(command: F) -> F:
+    """Add --notify."""
+    what = "Post to this webhook when the detached run ends, pauses or has waited ten minutes."
+    return click.option("--notify", metavar="URL", help=what)(command)
+
+
 def detach_options(command: F) -> F:
-    """Add --detach and --name."""
+    """Add --detach, --name and --notify."""
+    command = notify_option(command)
     command = click.option("--name", metavar="NAME", help="A name for the run, to use instead of its id.")(command)
     return click.option("--detach", is_flag=True, help="Submit the run to the mesh and return; see `runs wait`.")(
         command
     )
 
 
-def check_detach(detach: bool, attached_only: Mapping[str, Any]) -> None:
-    """Reject options that conflict with --detach.
+def check_detach(detach: bool, attached_only: Mapping[str, Any], notify: str | None = None) -> None:
+    """Reject options that conflict with --detach, and --notify without it.
 
     attached_only: the options that need an attached run, by flag; None if not given.
     """
+    if notify is not None and not detach:
+        raise click.BadParameter("needs a detached run; add --detach", param_hint="--notify")
     for flag, value in attached_only.items():
         if detach and value is not None:
             advice = {
@@ -50,6 +61,7 @@ def submit_detached(
     node: str | None,
     config: Config | None,
     as_json: bool,
+    notify: str | None = None,
 ) -> list[str]:
     """Submit one run per variant, print their statuses and return their ids.
 
@@ -65,7 +77,7 @@ def submit_detached(
     statuses: list[dict[str, Any]] = []
     try:
         for variant in variants:
-            options = {**variant, "by": user_at_host()}
+            options = {**variant, "by": user_at_host()} | ({} if notify is None else {"notify": notify})
             if config is None:
                 chunks = request_chunks({"program": program, **options}, examples)
                 [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
@@ -89,14 +101,44 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(status)
         return
-    copies = status["copies"]
+    copies, since = status["copies"], status.get("waiting_since")
+    figures = {
+        "score": format_score(status),
+        "failed": status.get("failed"),
+        **failure_pairs(status),
+        "spent": format_run_spend(status),
+        "waiting": since and time.time() - since >= 60 and f"for {(time.time() - since) / 60:.0f} min",
+    }
     print_pairs(
         {
             **{key: status[key] for key in ("run", "name", "status", "reason") if status[key]},
-            "done": f"{status['done']} of {status['total']}",
+            "done": f"{status['done']} of {status['total']}" if status["total"] else status["done"],
+            **{name: value for name, value in figures.items() if value},
             "coordinator": status["owner"],
             "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store of {copies[0]}",
         }
+    )
+
+
+def format_score(status: Mapping[str, Any]) -> str | None:
+    """Format a run's score so far, if it has one."""
+    from meshnode.evaluation.options import NO_METRIC
+
+    has_score = status["score"] is not None and status["done"] and status["metric"] != NO_METRIC
+    return f"{status['score']:.2f}" if has_score else None
+
+
+def format_run_spend(status: Mapping[str, Any]) -> str | None:
+    """Format a run's reported and unconfirmed cost and its budget, if it has any."""
+    spent, unconfirmed, budget = status["spent_usd"], status.get("unconfirmed_usd"), status["budget"]
+    if not (spent or unconfirmed or budget):
+        return None
+    return "".join(
+        (
+            dollars(spent or 0.0),
+            f" (plus {dollars(unconfirmed)} unconfirmed)" if unconfirmed else "",
+            f" of {dollars(budget)}" if budget else "",
+        )
     )
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.http_client import NodeTarget, post_lines
 from meshnode.cli.output import print_status
+from meshnode.core.text.money import dollars
 from meshnode.errors import MeshError
 from meshnode.recovery import Reason
 
@@ -168,12 +169,13 @@ def _rich_bar(program: str) -> Iterator[Show]:
         def show(progress: dict[str, Any]) -> None:
             failed = f", {progress['failed']} failed" if progress["failed"] else ""
             score = f"score {progress['score']:.2f}" if progress.get("scored", True) else "running"
+            spent = f", {dollars(usd)}" if (usd := (progress.get("spent") or {}).get("usd")) else ""
             bar.update(
                 task,
                 completed=progress["done"],
                 total=progress["total"],
                 rate=f"{progress['rate']:.1f}/s",
-                score=progress.get("waiting") or score + failed,
+                score=progress.get("waiting") or score + failed + spent,
             )
 
         yield show

@@ -19,6 +19,7 @@ from meshnode.cli.eval_variants import check_models, print_variants, variants_of
 from meshnode.cli.file_options import FILE
 from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import (
+    failure_pairs,
     print_json,
     print_json_object,
     print_line,
@@ -124,6 +125,7 @@ def evaluate(
     repeat: int,
     detach: bool,
     name: str | None,
+    notify: str | None,
     app: str | None,
     seed: tuple[str, ...],
     key_file: Path | None,
@@ -156,7 +158,7 @@ def evaluate(
         **flags,
     )
     attached = {"--resume": resume, "--out": out, "--junit": junit, "--fail-under": fail_under}
-    check_detach(detach, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
+    check_detach(detach, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None}, notify)
     found = precheck_files(data, columns, metrics[0], flags["limit"])
     if not is_single and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "needs data that can be read again, and cannot be combined with --resume, --out or --junit"
@@ -171,7 +173,9 @@ def evaluate(
     if detach:
         submissions = [given | variant for variant in variants.values()]
         with found.in_use():
-            submit_detached(program, found.examples, submissions, node=node, config=config, as_json=as_json)
+            submit_detached(
+                program, found.examples, submissions, notify=notify, node=node, config=config, as_json=as_json
+            )
         return
     labelled: list[tuple[str, dict[str, Any]]] = []
     again = found.examples if found.total is not None else None
@@ -292,6 +296,7 @@ def _print(result: dict[str, Any], worst: list[Row], predicted: list[str]) -> No
             **score_pairs(result),
             "examples": examples,
             "failed": format_failed(result),
+            **failure_pairs(result),
             "retries": result["retries"],
             "time": f"{result['seconds']:.2f} s ({rate:.1f} examples/s)",
             "mode": result["mode"],

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.detached import UPLOAD_S, print_run_status
+from meshnode.cli.detached import UPLOAD_S, notify_option, print_run_status
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget, post_lines
 from meshnode.cli.job_output import follow_log, print_local_log, wait_for_job
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     help="Whether to start an interrupted job again. Use never for a script with side effects. [always]",
 )
 @click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job instead of paying for them.")
-@click.option("--notify", metavar="URL", help="Post a message here when the job ends, pauses or is stuck.")
+@notify_option
 @click.option("--folder", metavar="DIR", type=FILE, help="The folder to ship and run in. [.]")
 @click.option("--here", is_flag=True, help="Run the job in the foreground on this machine. No mesh is needed.")
 @click.option(

@@ -37,6 +37,7 @@ def run(
     keep: bool | None,
     detach: bool,
     name: str | None,
+    notify: str | None,
     app: str | None,
     seed: tuple[str, ...],
     key_file: Path | None,
@@ -68,7 +69,7 @@ def run(
         return
     if not data:
         raise click.UsageError("give a file of inputs, or one input with --input JSON")
-    check_detach(detach, {"--resume": flags["resume"], "--no-keep": keep is False or None})
+    check_detach(detach, {"--resume": flags["resume"], "--no-keep": keep is False or None}, notify)
     if out is not None:
         table_format(out)
     elif not detach:
@@ -80,7 +81,9 @@ def run(
     check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])
     reserve_stdout()
     if detach or out is None:
-        [run_id] = submit_detached(program, dataset.examples, [options], node=node, config=config, as_json=as_json)
+        [run_id] = submit_detached(
+            program, dataset.examples, [options], notify=notify, node=node, config=config, as_json=as_json
+        )
         print_status(f"once it is done, write the rows with `meshnode runs export {run_id} --out {out or 'FILE'}`")
         return
     in_flight: deque[Mapping[str, Any]] = deque()  # bounded by the evaluation's backpressure

@@ -107,6 +107,7 @@ def optimize(
     out: Path | None,
     detach: bool,
     name: str | None,
+    notify: str | None,
     app: str | None,
     seed: tuple[str, ...],
     key_file: Path | None,
@@ -128,7 +129,7 @@ def optimize(
 
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
-    check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url})
+    check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url}, notify)
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None
     settings |= {
@@ -146,7 +147,7 @@ def optimize(
         given = {"metric": metric, "name": name, "optimize": settings}
         reserve_stdout()
         with found.in_use():
-            submit_detached(program, found.examples, [given], node=node, config=client, as_json=as_json)
+            submit_detached(program, found.examples, [given], notify=notify, node=node, config=client, as_json=as_json)
         return
     settings |= {"runs": url or default_url(), "name": name}
     config = _config(app, seed, key_file, node)

@@ -6,19 +6,17 @@ import json
 from pathlib import Path
 from typing import Any
 
-from meshnode.cli.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.output import failure_pairs, print_json, print_pairs, print_status, print_table
 
 ROWS = 20  # rows in the trial table
 
 
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, and print the result."""
-    from meshnode.cli.output_files import write_result
     from meshnode.cli.run_rows import format_spend
     from meshnode.evaluation.conditions import measurement_warnings
 
-    if out is not None:
-        write_result(out, json.dumps(result["state"], ensure_ascii=False, indent=2) + "\n")
+    write_state(result["state"], out)
     if result.get("complete") is False:
         hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
         print_status(
@@ -37,12 +35,21 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
             "scored on": f"{result['examples']} examples",
             "demos from": f"{result['train']} examples",
             "program runs": result["evaluated"],
+            **failure_pairs(result),
             "time": f"{result['seconds']:.2f} s",
             **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
             "run": result["run"],
             **({"state": out} if out is not None else {}),
         }
     )
+
+
+def write_state(state: dict[str, Any], out: Path | None) -> None:
+    """Write a program's state to a file, if one is given."""
+    from meshnode.cli.output_files import write_result
+
+    if out is not None:
+        write_result(out, json.dumps(state, ensure_ascii=False, indent=2) + "\n")
 
 
 def print_trials(trials: list[dict[str, Any]]) -> None:

@@ -138,6 +138,12 @@ def print_pairs(pairs: Mapping[str, object]) -> None:
         print_line(f"{name:<{width}}  {'-' if value is None else value}")
 
 
+def failure_pairs(result: Mapping[str, Any]) -> dict[str, object]:
+    """Return the failed rows of a result or status by cause, for `print_pairs`."""
+    failures = result.get("failures") or {}
+    return {f"cause {number}": f"{rows:,} x {cause}" for number, (cause, rows) in enumerate(failures.items(), 1)}
+
+
 def print_line(line: str) -> None:
     """Print one escaped line to stdout."""
     print_text(visible(line))

@@ -5,18 +5,19 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import click
 
-from meshnode.cli.detached import print_run_status
+from meshnode.cli.detached import format_run_spend, format_score, print_run_status
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget, get, get_lines, post
 from meshnode.cli.job_output import wait_for_job
 from meshnode.cli.options import budget_option, json_option, node_option
-from meshnode.cli.output import print_json, print_status, print_table
+from meshnode.cli.output import print_json, print_pairs, print_status, print_table
 from meshnode.cli.temporary_node import seed_options
 from meshnode.errors import MeshError, error_of
 
@@ -36,8 +37,23 @@ def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
     elif as_json:
         print_json(get(node, "/detached-runs"))
     else:
-        columns = ("run", "name", "program", "status", "#done", "#total", "owner", "reason")
-        print_table(columns, ([one[key.lstrip("#")] for key in columns] for one in get(node, "/detached-runs")))
+        columns = (
+            "run",
+            "name",
+            "program",
+            "status",
+            "#done",
+            "#total",
+            "#score",
+            "#failed",
+            "spent",
+            "owner",
+            "reason",
+        )
+        runs = (
+            one | {"score": format_score(one), "spent": format_run_spend(one)} for one in get(node, "/detached-runs")
+        )
+        print_table(columns, ([one.get(key.lstrip("#")) for key in columns] for one in runs))
 
 
 @click.command()
@@ -79,7 +95,7 @@ def wait(
         raise click.BadParameter(problem, param_hint="--out" if is_evaluation else "--junit")
     check_outputs({"--out": out, "--junit": junit}, [])
     with EvalRowWriter(None, junit=junit, all_of_them=as_json) as rows:
-        result = _follow(found, node, rows.take)
+        result = _follow(found, node, rows.take, partial(_report_unfinished, out=out, as_json=as_json))
         try:
             rows.commit()
         finally:  # a report that cannot be written must not lose the result
@@ -149,12 +165,36 @@ def _path(run: str) -> str:
     return f"/detached-runs/{quote(run, errors='replace')}"
 
 
-def _follow(run: dict[str, Any], node: NodeTarget, take: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
-    """Pass each row to `take` once and return the result, reconnecting if the node goes away."""
+def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
+    """Print how far a paused, cancelled or failed run got, and write an optimisation's best state."""
+    from meshnode.cli.optimize_report import write_state
+
+    if best is not None:
+        write_state(best["state"], out)
+    if as_json:
+        print_json(status | (best or {}))
+        return
+    print_run_status(status, as_json=False)
+    if best is not None:
+        trial = f"trial {best['best']}, score {best['score']:.2f} (base {best['base_score']:.2f})"
+        print_pairs({"best state": f"{trial}, " + ("write it with --out STATE.json" if out is None else f"in {out}")})
+
+
+def _follow(
+    run: dict[str, Any],
+    node: NodeTarget,
+    take: Callable[[dict[str, Any]], None],
+    unfinished: Callable[[dict[str, Any], dict[str, Any] | None], None],
+) -> dict[str, Any]:
+    """Pass each row to `take` once and return the result, reconnecting if the node goes away.
+
+    unfinished: gets the last status and the best state of a run that is not done, before its error is raised.
+    """
     from meshnode.cli.eval_run import progress_bar
 
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None
+    best: dict[str, Any] | None = None
     with progress_bar(run["program"]) as show:
         while failure is None:
             lines, is_connected = get_lines(node, f"{_path(run['run'])}/result"), False
@@ -171,10 +211,14 @@ def _follow(run: dict[str, Any], node: NodeTarget, take: Callable[[dict[str, Any
                 last_contact_at, is_connected, failure = time.monotonic(), True, line.get("error")
                 if "result" in line:
                     return dict(line["result"])
+                best = line.get("best", best)
                 if now := line.get("status"):
-                    counts = {"done": now["done"], "total": now["total"], "waiting": now["reason"]}
+                    run, is_waiting = now, now["status"] in ("queued", "running") or now.get("is_stopping")
+                    counts = {"done": now["done"], "total": now["total"], "waiting": is_waiting and now["reason"]}
                     show({"failed": 0, "rate": 0.0, "score": 0.0, **(now["progress"] or {}), **counts})
                 elif "row" in line and line["row"]["index"] > last_index:
                     last_index = line["row"]["index"]
                     take(line["row"])
+    if run["status"] not in ("queued", "running", "done"):
+        unfinished(run, best)
     raise error_of(failure["code"], failure["message"])

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Unpack
+from typing import Unpack
 
 import msgspec
 
@@ -14,55 +14,34 @@ from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunR
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.execution import Engine, execute
+from meshnode.detached.follow_up import RunFollowUp
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
-from meshnode.detached.ownership import POLL_S, Execute, RunOwnership
+from meshnode.detached.ownership import Execute, RunOwnership
 from meshnode.detached.placement import Placement
+from meshnode.detached.status import POLL_S, node_name, poll_owner, status_of
+from meshnode.detached.status import RunStatus as RunStatus
+from meshnode.detached.stored_status import STATUS_PART, status_in
 from meshnode.detached.submission import Submitter
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
-from meshnode.evaluation.budget import budget_limit
+from meshnode.evaluation.budget import budget_limit, spent_by_run, spent_on
 from meshnode.evaluation.dataset import Examples
-from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
-from meshnode.evaluation.results import EvaluationResult, Row
+from meshnode.evaluation.request import KIND as EVALUATION
+from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.store.copies import Delta, Section
 from meshnode.evaluation.store.runs import LAST, Finished
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.optimisation.history import KIND as OPTIMISATION
 from meshnode.optimisation.options import DetachedOptimizeOptions
-from meshnode.optimisation.results import OptimisationResult
+from meshnode.optimisation.results import BestState, OptimisationResult, best_state
+from meshnode.optimisation.search_space import Trial
 
 WAIT_S = 0.05  # interval for polling the local record
 READ_S = 10.0
-
-
-class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot of a detached run.
-
-    reason: why it is waiting, paused or failed. owner, copies: node names. done, total: examples, or the trials of an
-    optimisation. spent_usd, progress: the owner's live figures; None unless it is running.
-    """
-
-    run: str
-    name: str
-    kind: str
-    program: str
-    metric: str
-    status: Status
-    reason: str
-    owner: str
-    epoch: int
-    copies: list[str]
-    created: float
-    by: str
-    done: int
-    total: int
-    score: float | None
-    budget: float | None
-    spent_usd: float | None
-    progress: dict[str, Any] | None
+DETAILED = 20  # a list shows the failures of this many of the newest runs, and of all unfinished ones
 
 
 class DetachedRuns:
@@ -77,6 +56,7 @@ class DetachedRuns:
         for kind in (EVALUATION, OPTIMISATION):
             self.register(kind, partial(execute, mesh, engine), RunHandle)
         self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
+        self.follow_up = RunFollowUp(mesh, self.store, self.ownership)
 
     def register(self, kind: str, executor: Execute, handle: type[RunHandle]) -> None:
         """Add a kind of run, with the function that executes it and the class of its handles."""
@@ -108,7 +88,15 @@ class DetachedRuns:
 
     async def list(self) -> Sequence[RunStatus]:
         """Return the status of every detached run, newest first. Raises NoLeader if they are unknown."""
-        return await asyncio.gather(*(_status(self._mesh, record) for record in await self._records()))
+        records = await self._records()
+        spent = await spent_by_run(self._mesh) if records else {}
+        statuses = (
+            self._handle(one.run_id, one.spec.kind)._status(
+                one, spent.get(one.run_id), is_detailed=at < DETAILED or one.status in UNFINISHED
+            )
+            for at, one in enumerate(records)
+        )
+        return await asyncio.gather(*statuses)
 
     async def close(self) -> None:
         """Stop coordinating and close the store."""
@@ -159,7 +147,8 @@ class RunHandle:
 
     async def progress(self) -> RunStatus:
         """Return the run's current status."""
-        return await _status(self._mesh, self._record())
+        spent = await spent_on(self._mesh, self.id)
+        return await self._status(self._record(), spent, is_detailed=True)
 
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
@@ -177,10 +166,22 @@ class RunHandle:
         result: EvaluationResult = from_json(stored, EvaluationResult)
         return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
 
+    async def best(self) -> BestState | None:
+        """Return the best state that an optimisation has stored so far, even if it is paused or cancelled.
+
+        Returns None if its base has not been scored. Raises InvalidInput for another kind of run, or Unreachable.
+        """
+        if self._record().spec.kind != OPTIMISATION:
+            raise InvalidInput(f"run {self.id} is not an optimisation, so it has no best state")
+        while isinstance(live := await poll_owner(self._mesh, self._record()), LiveProgress) and live.is_stopping:  # noqa: ASYNC110
+            await asyncio.sleep(WAIT_S)  # it stores its last trials as it stops
+        checkpoints = (await self._read("history", -1)).checkpoints
+        return best_state(msgspec.json.decode(checkpoints[0].state, type=list[Trial])) if checkpoints else None
+
     async def rows(self) -> AsyncIterator[Row]:
         """Yield the rows stored so far, in input order."""
         async for finished in self.stored_rows():
-            yield to_row(finished, 0)
+            yield to_row(finished)
 
     async def stored_rows(self) -> AsyncIterator[Finished]:
         """Yield the rows in their stored form, which includes the inputs."""
@@ -227,6 +228,15 @@ class RunHandle:
             raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
         return record
 
+    async def _status(self, record: RunRecord, spent: Spent | None, *, is_detailed: bool) -> RunStatus:
+        polled, stored = await poll_owner(self._mesh, record), None
+        is_reported = isinstance(polled, LiveProgress) and polled.details is not None
+        if is_detailed and not is_reported and record.status != "deleted":
+            with suppress(MeshError, TimeoutError):  # the record alone is still useful
+                async with asyncio.timeout(POLL_S):
+                    stored = status_in(await self._read("parts", STATUS_PART - 1)).progress
+        return status_of(self._mesh, record, polled, stored, spent)
+
     async def _control(self, action: Action, budget: float | None = None) -> None:
         await self._mesh.state.propose(ControlRun(self.id, action, budget))
         await self._wake_owner()
@@ -253,44 +263,8 @@ class RunHandle:
                     return await self._mesh.request(self._source, ReadCopy(self.id, section, after), timeout_s=READ_S)
             except MeshError as error:
                 problem = str(error)
-        names = ", ".join(_name(self._mesh, copy.node) for copy in record.copies)
+        names = ", ".join(node_name(self._mesh, copy.node) for copy in record.copies)
         raise Unreachable(f"run {self.id} is stored on {names}: {problem}; start one of these nodes")
-
-
-async def _status(mesh: Mesh, record: RunRecord) -> RunStatus:
-    live, spec, reason = LiveProgress(record.done, record.score), record.spec, record.reason
-    copies = [_name(mesh, copy.node) for copy in record.copies]
-    if record.status in UNFINISHED:  # the owner of a run that was just paused has not reported yet
-        try:
-            polled = await mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S)
-            live = polled or live
-        except MeshError:
-            if record.status in ACTIVE:
-                reason = f"its coordinator is unreachable; waiting for a node with a copy ({', '.join(copies)})"
-    return RunStatus(
-        run=record.run_id,
-        name=spec.name,
-        kind=spec.kind,
-        program=spec.program,
-        metric=spec.metric,
-        status="queued" if record.status == "running" and (live.details or {}).get("queued") else record.status,
-        reason=reason if live.details is None else live.details.get("waiting") or "",
-        owner=_name(mesh, record.owner),
-        epoch=record.epoch,
-        copies=copies,
-        created=spec.created_ms / 1000,
-        by=spec.by,
-        done=live.done,
-        total=spec.total,
-        score=live.score,
-        budget=record.budget,
-        spent_usd=live.spent_usd,
-        progress=live.details,
-    )
-
-
-def _name(mesh: Mesh, node: str) -> str:
-    return next((one.name for one in mesh.members() if one.node_id == node), node[:8])
 
 
 def not_done_error(record: RunRecord) -> MeshError:

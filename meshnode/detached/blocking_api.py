@@ -10,7 +10,7 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.optimisation.options import DetachedOptimizeOptions
-from meshnode.optimisation.results import OptimisationResult
+from meshnode.optimisation.results import BestState, OptimisationResult
 from meshnode.state.blocking_api import Runner
 
 
@@ -62,6 +62,10 @@ class BlockingRunHandle:
     ) -> EvaluationResult | OptimisationResult:
         """Wait for the run to end, and return the same result as `evaluate` or `optimize`."""
         return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
+
+    def best(self) -> BestState | None:
+        """Return the best state that an optimisation has stored so far, even if it is paused or cancelled."""
+        return self._run(self._handle.best())
 
     def cancel(self) -> None:
         """Cancel the run permanently. Its finished rows are kept."""

@@ -115,7 +115,7 @@ class CopyWriter:
         """Copy the whole run to a mirror. Even a listed one may differ in writes that were in flight at a takeover."""
         sections: tuple[Section, ...] = ("parts", "rows", "history")
         for section in sections:
-            after: int | None = -1
+            after: int | None = -(2**31)  # some parts have negative numbers
             while after is not None and self._mirror is mirror:
                 async with self._writing:
                     page = await self.store.read(self._run_id, section, after)

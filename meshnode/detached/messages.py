@@ -50,12 +50,18 @@ class AbortUpload(Request[bool], array_like=True, frozen=True):
 
 
 class LiveProgress(msgspec.Struct):
-    """The latest progress of a run, as reported by its owner. details: the engine's own progress report."""
+    """The latest progress of a run, as reported by its owner.
+
+    details: the executor's own report. A status shows its "waiting", "failed" and "failures". waiting_since,
+    is_stopping: see `RunStatus`.
+    """
 
     done: int = 0
     score: float | None = None
     spent_usd: float | None = None
     details: dict[str, Any] | None = None
+    waiting_since: float | None = None
+    is_stopping: bool = False
 
 
 class PollOwner(Request[LiveProgress | None], array_like=True, frozen=True):

@@ -6,7 +6,7 @@ Timeouts only decide when a node tries to claim. Safety comes from the record's 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
@@ -21,6 +21,8 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import AbortUpload, IdentifyStore, LiveProgress, PollOwner, ReadCopy, WriteCopy
 from meshnode.detached.placement import Placement
+from meshnode.detached.status import POLL_S, poll_owner
+from meshnode.detached.stored_status import StatusWriter
 from meshnode.errors import (
     AppError,
     BudgetUsedUp,
@@ -32,17 +34,21 @@ from meshnode.errors import (
 )
 from meshnode.evaluation.budget import account_of_run
 from meshnode.evaluation.store.copies import PRUNED, fence_of
+from meshnode.evaluation.wind_down import WindDown, current_wind_down
 from meshnode.mesh import Caller, Mesh
+from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
 
 log = structlog.get_logger("meshnode.detached")
 
 TICK_S = 0.5
-POLL_S = 2.0
 TAKEOVER_S = 5.0  # how long an owner may be silent
 RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
 SWEEP_S = 2.0
 LOST_S = 20.0  # how long a node may be away before its copy of an inactive run is replaced
+PAUSE_GRACE_S = 30.0  # for the rows in flight at a pause or a drain, which would otherwise be paid for twice
+CANCEL_GRACE_S = 5.0
 MAX_REASON = 500
+RESUMES = "; the run resumes by itself once that budget has room"
 
 #: Runs the engine to the end, writing through the writer and updating the progress.
 Execute: TypeAlias = Callable[[RunRecord, CopyWriter, LiveProgress], Coroutine[Any, Any, None]]
@@ -53,14 +59,28 @@ Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
 class _Owned:
     epoch: int
     progress: LiveProgress
-    engine: asyncio.Task[None] | None = None
+    wind_down: WindDown
+    is_executing: bool
+    refusals: Sequence[BudgetRefusal] = ()
 
-    def is_ended_by(self, record: RunRecord) -> bool:
-        return record.epoch > self.epoch or (record.epoch == self.epoch and record.status != "running")
+    def stop(self, grace_s: float) -> None:
+        if self.is_executing:
+            self.progress.is_stopping = True
+            self.wind_down.request(grace_s)
+
+    def follow(self, record: RunRecord) -> None:
+        """Stop executing if the record says so."""
+        if record.epoch > self.epoch or record.status == "deleted":
+            self.stop(0.0)
+        elif record.epoch == self.epoch and record.status != "running":
+            self.stop(CANCEL_GRACE_S if record.status == "cancelled" else PAUSE_GRACE_S)
 
 
 class RunOwnership:
-    """Manages the detached runs that this node owns or holds a copy of."""
+    """Manages the detached runs that this node owns or holds a copy of.
+
+    notified: by run, the event that this node has posted to its webhook. It is stored while this node owns the run.
+    """
 
     def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, execute: Execute) -> None:
         self._mesh = mesh
@@ -69,6 +89,7 @@ class RunOwnership:
         self._execute = execute
         self._tasks: dict[str, asyncio.Task[None]] = {}  # by run: standing by for it, or owning it
         self._owned: dict[str, _Owned] = {}
+        self.notified: dict[str, str] = {}
         self._away_since: dict[str, float] = {}
         self._is_open = False
         self._is_closed = False
@@ -93,6 +114,25 @@ class RunOwnership:
                 await self._sweep()
             except MeshError as error:
                 log.debug("cannot check the copies of runs", error=str(error))
+
+    @property
+    def progress(self) -> dict[str, LiveProgress]:
+        """The progress of the runs that this node is working on, by id."""
+        return {run_id: owned.progress for run_id, owned in self._owned.items()}
+
+    def owns(self, run_id: str) -> bool:
+        """Return whether this node is working on a run."""
+        return run_id in self._owned
+
+    def claim(self, record: RunRecord) -> None:
+        """Start to become the owner of an inactive run, and to update its copies."""
+        self._start(record, self._own)
+
+    def drain(self) -> None:
+        """Claim no more runs, and give up each owned one once its rows in flight have finished."""
+        self._is_closed = True
+        for owned in self._owned.values():
+            owned.stop(PAUSE_GRACE_S)
 
     async def close(self) -> None:
         """Stop all work, so that other nodes take it over. Idempotent."""
@@ -129,9 +169,8 @@ class RunOwnership:
             if owned is None:
                 if record.status in ACTIVE and self._may_hold(record):
                     self._start(record, self._stand_by)
-            elif owned.engine is not None and owned.is_ended_by(record):
-                owned.engine.cancel()
-                owned.engine = None  # a second cancellation would interrupt its last writes
+            else:
+                owned.follow(record)
 
     def _may_hold(self, record: RunRecord) -> bool:
         """Return whether this node should be a standby for the run.
@@ -174,7 +213,8 @@ class RunOwnership:
             now = self._mesh.state.machine.runs.get(record.run_id)
             if now is None or now.epoch != record.epoch or now.status not in ACTIVE or not self._may_hold(now):
                 return
-        await self._own(record)
+        if not self._is_closed:
+            await self._own(record)
 
     async def _own(self, seen: RunRecord) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""
@@ -183,12 +223,18 @@ class RunOwnership:
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
         assert isinstance(record, RunRecord)
         writer = CopyWriter(self._mesh, self._store, self._placement.of(record), record)
-        owned = self._owned[record.run_id] = _Owned(record.epoch, LiveProgress(record.done, record.score))
+        progress, is_running = LiveProgress(record.done, record.score), record.status == "running"
+        owned = self._owned[record.run_id] = _Owned(record.epoch, progress, WindDown(record.run_id), is_running)
+        if self._is_closed:  # a drain began during the claim
+            owned.stop(0.0)
+        stored = StatusWriter(record, writer, progress, lambda: self.notified.get(record.run_id))
         must_back_off = False
         try:
-            if record.status == "running":
+            if is_running:
                 log.info("coordinating a run", run=record.run_id, epoch=record.epoch)
-                status, reason = await self._coordinate(record, writer, owned)
+                status, reason = await self._coordinate(record, writer, owned, stored)
+                await stored.end(is_waiting=status == "queued" and bool(reason), refusals=owned.refusals)
+                owned.is_executing = False
                 reason = readable(hide_in_text(reason))[:MAX_REASON]
                 done, score = owned.progress.done, owned.progress.score
                 if writer.is_handed_over:
@@ -198,6 +244,7 @@ class RunOwnership:
                 must_back_off = status == "queued" and bool(reason)
             else:
                 await writer.fence()
+                await stored.begin()
                 await writer.sync()
             await self._mesh.state.barrier("linearizable")  # avoids claiming the outdated record again
         finally:
@@ -206,19 +253,28 @@ class RunOwnership:
         if must_back_off:
             await asyncio.sleep(TAKEOVER_S + RETRY_S)  # let the other copy's node try first
 
-    async def _coordinate(self, record: RunRecord, writer: CopyWriter, owned: _Owned) -> tuple[Outcome, str]:
+    async def _coordinate(
+        self, record: RunRecord, writer: CopyWriter, owned: _Owned, stored: StatusWriter
+    ) -> tuple[Outcome, str]:
         tasks: list[asyncio.Task[None]] = []
         try:
             await writer.fence()
-            engine = owned.engine = asyncio.create_task(self._execute(record, writer, owned.progress))
-            tasks += [engine, asyncio.create_task(writer.maintain())]
+            await stored.begin()
+            current_wind_down.set(owned.wind_down)
+            engine = asyncio.create_task(self._execute(record, writer, owned.progress))
+            helpers = (writer.maintain(), stored.watch(), owned.wind_down.cancel_when_finished(engine))
+            tasks += [engine, *map(asyncio.create_task, helpers)]
             await asyncio.wait([engine])
             if engine.cancelled():
                 return "queued", ""
             engine.result()
             await writer.sync()
         except BudgetUsedUp as error:
-            return "paused", str(error)
+            owned.refusals = await self._shared_budgets_used_up(record)
+            return "paused", f"{error}{RESUMES if owned.refusals else ''}"
+        except asyncio.CancelledError:
+            writer.close()
+            raise
         except MeshError as error:
             is_final = type(error) is MeshError or isinstance(error, AppError | InvalidInput | TooLarge | WorkerCrashed)
             return "failed" if is_final else "queued", str(error)
@@ -226,11 +282,18 @@ class RunOwnership:
             log.error("a detached run failed", run=record.run_id, exc_info=error)
             return "failed", f"{type(error).__name__} in the coordinator; see the log of {self._mesh.me.name}"
         finally:
-            writer.close()
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         return "done", ""
+
+    async def _shared_budgets_used_up(self, record: RunRecord) -> Sequence[BudgetRefusal]:
+        """Return the budgets whose renewal resumes a run. Only a user can raise the run's own."""
+        try:
+            refusals = await take_refusals(self._mesh, record.run_id)
+        except MeshError:
+            return ()
+        return () if any(one.account == account_of_run(record.run_id) for one in refusals) else refusals
 
     # Copies.
 
@@ -246,7 +309,11 @@ class RunOwnership:
             if (record := state.machine.runs.get(run_id)) is None:
                 continue
             account = account_of_run(run_id)
-            if record.status in ("done", "cancelled", "deleted") and state.machine.ledger.rules(account) is not None:
+            if (
+                record.status in ("done", "cancelled", "deleted")
+                and state.machine.ledger.rules(account) is not None
+                and not isinstance(await poll_owner(self._mesh, record), LiveProgress)  # no row is in flight
+            ):
                 await state.propose(Limit(account, NONE))
             if record.status == "deleted":
                 await self._store.discard(run_id, PRUNED)
@@ -258,7 +325,7 @@ class RunOwnership:
                 if len(record.copies) > 1:  # until then, an outdated copy is better than none
                     await self._store.discard(run_id, fence_of(record.epoch, record.sequence))
             elif record.status not in ACTIVE and not info.is_server and await self._needs_repair(record, info.id):
-                self._start(record, self._own)
+                self.claim(record)
                 if (repair := self._tasks.get(run_id)) is not None:
                     await asyncio.wait([repair], timeout=LOST_S)  # repair one run at a time, unless it is slow
 

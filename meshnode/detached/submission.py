@@ -16,6 +16,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached import inputs
 from meshnode.detached.execution import Engine
 from meshnode.detached.messages import AbortUpload, WriteCopy
+from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import FORMAT, Placement
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
@@ -89,11 +90,13 @@ class Submitter:
         deltas: AsyncIterator[Delta],
         *,
         total: Callable[[], int] | None = None,
+        webhook: Part | None = None,
         placement: Placement | None = None,
     ) -> None:
         """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
 
         The stored run is marked as detached, and gets the name and submitter of `spec`.
+        webhook: the result of `webhook_part`, if the run posts notifications.
         total: called after the upload, for a run whose `spec.total` is unknown until then.
         placement: for a run that only some hosts can execute.
 
@@ -108,6 +111,8 @@ class Submitter:
             await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
             async for delta in deltas:
                 await self._upload(run.run_id, copies, delta)
+            if webhook is not None:
+                await self._upload(run.run_id, copies, Delta(parts=[webhook]))
             spec = spec if total is None else replace(spec, total=total())
             is_proposed = True
             await self._mesh.state.propose(CreateRun(run.run_id, spec, copies, budget_usd))
@@ -127,6 +132,8 @@ class Submitter:
         options: Part,
         examples: Examples,
     ) -> str:
+        more = dict(more)
+        webhook = webhook_part(more.pop("notify")) if "notify" in more else None
         run = new_run(prepared.program, prepared.kind, {**prepared.settings, "by": user_at_host(), **more}, "")
         settings, count = run.settings, 0
 
@@ -139,7 +146,9 @@ class Submitter:
 
         name, created_ms = settings.get(NAME, ""), int(run.created * 1000)
         spec = RunSpec(run.kind, prepared.program, settings["metric"], 0, name, created_ms, settings["by"])
-        await self.commit(run, spec, budget_usd, deltas(), total=lambda: settings.get(MAX_TRIALS, count))
+        await self.commit(
+            run, spec, budget_usd, deltas(), total=lambda: settings.get(MAX_TRIALS, count), webhook=webhook
+        )
         return run.run_id
 
     async def _check_format(self) -> None:

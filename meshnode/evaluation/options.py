@@ -108,9 +108,11 @@ class DetachedOptions(TypedDict, total=False):
     """The options of runs that the mesh coordinates. All are JSON values.
 
     by: who submitted the run; by default, USER@HOST.
+    notify: the URL of a webhook, which gets a message when the run ends, pauses or has waited ten minutes.
     """
 
     by: str | None
+    notify: str | None
 
 
 class EvaluationOptions(RunOptions, total=False):

@@ -18,7 +18,7 @@ from meshnode.usage import Use
 
 Mode: TypeAlias = Literal["distributed", "local"]
 #: The fields of a result that `meshnode runs show` has, but not `meshnode eval --json`.
-STATISTICS = ("name", "interval", "latency_s", "cost_usd", "conditions")
+STATISTICS = ("name", "interval", "latency_s", "cost_usd", "conditions", "failures")
 
 
 class Row(msgspec.Struct, frozen=True):
@@ -97,6 +97,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     cost_usd: the cost of all model requests, if it is known.
     conditions: what was measured; see `conditions`. mixed: the conditions that changed during the run.
     name, model: the options of these names.
+    failures: the number of failed rows by cause, largest first.
     """
 
     score: float
@@ -126,6 +127,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     mixed: list[str] = []
     name: str | None = None
     model: str | None = None
+    failures: dict[str, int] = {}
 
     def summary(self) -> dict[str, Any]:
         """Return what is stored with a run: `to_json` without the rows, and with `STATISTICS`."""
@@ -185,6 +187,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     waiting: why rows are slow, such as "waiting for the limit of gpt: 500 a minute".
     spent: mesh model usage so far, refreshed every few seconds.
     scored: False for a run without a metric.
+    failures: the number of failed rows by cause, largest first.
     """
 
     done: int
@@ -201,6 +204,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     infrastructure_failed: int = 0
     spent: Spent | None = None
     scored: bool = True
+    failures: dict[str, int] = {}
 
 
 def percent(total: float, count: int) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
+from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, percent
 from meshnode.evaluation.row_statistics import RowStatistics
@@ -28,6 +29,7 @@ class RowAggregator:
         self._versions: dict[str, set[str]] = {}
         self._started = now
         self._marks: deque[tuple[float, int]] = deque([(now, 0)])  # (time, rows evaluated), for the rate
+        self._causes = FailureCauses()
         self.statistics = RowStatistics()
         self.next_index = 0
         self.done = 0
@@ -42,6 +44,8 @@ class RowAggregator:
         self.done += 1
         self.failed += row.error is not None
         self.infrastructure_failed += is_infrastructure_failure(row.error)
+        if row.error is not None:
+            self._causes.add(f"{row.error.type}: {row.error.message}")
         self._nodes[row.node] += 1
         self._early[row.index] = row, digest
         while self.next_index in self._early:
@@ -73,6 +77,7 @@ class RowAggregator:
             done=self.done,
             failed=self.failed,
             infrastructure_failed=self.infrastructure_failed,
+            failures=self._causes.counts(),
             total=total,
             score=percent(self._total_score(), self.done),
             rate=rate,
@@ -101,6 +106,7 @@ class RowAggregator:
             examples=self.done,
             failed=self.failed,
             infrastructure_failed=self.infrastructure_failed,
+            failures=self._causes.counts(),
             results=self._rows + early,
             nodes={name: self._nodes[name] for name in sorted(self._nodes)},
             retries=retries,

@@ -21,6 +21,7 @@ from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import can_run_code
 from meshnode.errors import InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.budget import within_budget
@@ -103,13 +104,16 @@ class Jobs:
     async def submit_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> JobHandle:
         """Submit a job whose files arrive as a stream: their contents, concatenated in the order of the project."""
         request.check()
+        webhook = None if request.notify is None else webhook_part(request.notify)
         placement, keys = self._detached.placement.for_code(request.tags), self._site().keys
         if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
             raise Unreachable(f"{no_host(request.tags)}, or add --here")
         run, reused = await self._new_run(request)
         spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
         deltas = _deltas(run, request, content, reused, keys)
-        await self._detached.submitter.commit(run, spec, request.budget_usd, deltas, placement=placement)
+        await self._detached.submitter.commit(
+            run, spec, request.budget_usd, deltas, placement=placement, webhook=webhook
+        )
         audit("job.submit", target=run.run_id, by=spec.by)
         return _as_job(await self._detached.submitted(run.run_id, KIND))
 
@@ -160,7 +164,7 @@ class Jobs:
 
     async def _new_run(self, request: JobRequest) -> tuple[Run, JobReader | None]:
         reused = None if request.reuse is None else await self._find(request.reuse)
-        given = {NAME: request.name, "notify": request.notify, "reuse": reused and reused.run_id}
+        given = {NAME: request.name, "reuse": reused and reused.run_id}
         settings = {"by": request.by or user_at_host(), "project": request.project.digest}
         return new_run(
             request.title, KIND, settings | {key: value for key, value in given.items() if value}, ""

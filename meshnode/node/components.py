@@ -111,6 +111,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             self.supervisor.start("secrets of jobs", self.jobs.maintain)
             self.supervisor.start("detached runs", self.detached.ownership.watch_records)
             self.supervisor.start("copies of runs", self.detached.ownership.sweep_copies)
+            self.supervisor.start("follow-up of runs", self.detached.follow_up.run)
         if config.discover_models:
             self.supervisor.start("discover local models", self.models.run_discovery)
         if self.controllers is not None:

@@ -53,13 +53,14 @@ class Drain:
         if parts.config.role == "client" and not parts.models.own:
             return  # a client without models serves no peers
         self._dispatch.admit = self._admission.draining
+        parts.detached.ownership.drain()
         parts.work.withdraw()
         parts.models.withdraw(self._is_from_running_task)
         if in_flight := self._in_flight():
             log.info("draining before leaving the mesh", requests=in_flight, timeout_s=timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
-                await _wait_while(lambda: self._requests(tools=False))
+                await _wait_while(lambda: self._requests(tools=False) or parts.detached.ownership.progress)
                 self._dispatch.admit = self._admission.stopping
                 await _wait_while(self._in_flight)
                 await _wait_while(parts.channels["inference"].has_unsent_chunks)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.results import Spent
-from meshnode.optimisation.search_space import Trial
+from meshnode.optimisation.search_space import Trial, best_of
 
 
 class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +60,9 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
         if self.save_error is not None:
             value["save_error"] = self.save_error
         if self.spent is not None:
-            value["spent"] = msgspec.to_builtins(self.spent)
+            value["spent"] = self.spent.to_json()
+        if failures := merge_failures(trial.failures for trial in self.trials):
+            value["failures"] = failures
         if self.mixed:
             value["mixed"] = self.mixed
         if not self.complete:
@@ -67,7 +71,11 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """Optimisation progress: trials done out of `budget`, program runs, and the best score so far."""
+    """Optimisation progress: trials done out of `budget`, program runs, and the best score so far.
+
+    With `wait_out_outages` it is also reported during trials; until the base has finished, the scores are 0.
+    waiting: why rows are slow. failed, failures: the failed rows of all trials, in total and by cause.
+    """
 
     done: int
     budget: int
@@ -78,6 +86,38 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     run: str | None = None
     spent: Spent | None = None
+    waiting: str | None = None
+    failed: int = 0
+    failures: dict[str, int] = {}
+
+
+class BestState(msgspec.Struct, frozen=True, kw_only=True):
+    """The best state among the finished trials of an optimisation. best: its trial. trials: how many have finished."""
+
+    state: dict[str, Any]
+    score: float
+    base_score: float
+    best: int
+    trials: int
+
+
+def best_state(trials: Sequence[Trial]) -> BestState | None:
+    """Return the best state of these trials, or None if the base is not among them."""
+    if (base := next((trial for trial in trials if trial.number == 0), None)) is None:
+        return None
+    best = best_of(trials)
+    return BestState(
+        state=best.candidate.state, score=best.score, base_score=base.score, best=best.number, trials=len(trials)
+    )
+
+
+def merge_failures(groups: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    """Add up several trials' failed rows by cause."""
+    causes = FailureCauses()
+    for group in groups:
+        for cause, rows in group.items():
+            causes.add(cause, rows)
+    return causes.counts()
 
 
 def summary(trial: Trial) -> dict[str, Any]:

@@ -78,6 +78,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     score: 100 * the mean score, rounded to 2 places.
     demos: for a collecting trial, the solved examples with their predicted fields.
     error: why the trial could not run (score 0), or the error of its first failed example.
+    failures: the number of failed examples by cause.
     """
 
     number: int
@@ -87,6 +88,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     failed: int = 0
     demos: list[dict[str, Any]] = []
     error: str = ""
+    failures: dict[str, int] = {}
 
     @property
     def is_scored(self) -> bool:

@@ -6,6 +6,7 @@ units and low-cardinality labels, with no session, run or request ids.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from statistics import median
 from typing import Any, get_args
@@ -15,6 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from consensus.machines.ledger import NANO
+from consensus.machines.runs import ACTIVE, UNFINISHED
 from meshnode.core.tracing import SpanRecorder
 from meshnode.mesh import MemberState
 from meshnode.models.advertisements import Offer
@@ -55,6 +57,7 @@ class _NodeCollector(Collector):
         yield from _consensus(status)
         yield from _channels(status.get("channels") or {})
         yield from _evaluations(status.get("evaluated") or {})
+        yield from _detached_runs(self._node)
         yield from _errors(status.get("errors") or {})
         yield from _spans(self._node.spans)
 
@@ -176,14 +179,18 @@ def _decisions(counts: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
 def _spending(sums: Iterable[SpendTotal]) -> Iterator[Metric]:
     """Yield spend metrics for local endpoints since the process started."""
     money = CounterMetricFamily("meshnode_model_cost_usd", "Cost of requests to this node's models.", labels=["model"])
+    unconfirmed = CounterMetricFamily(
+        "meshnode_model_unconfirmed_usd", "Charges for requests whose usage never arrived.", labels=["model"]
+    )
     tokens = CounterMetricFamily(
         "meshnode_model_tokens", "Tokens used by this node's models.", labels=["model", "kind"]
     )
     for one in sums:
-        money.add_metric([one.name], one.money / NANO)
+        money.add_metric([one.name], one.reported / NANO)
+        unconfirmed.add_metric([one.name], one.cut_off / NANO)
         tokens.add_metric([one.name, "prompt"], one.prompt)
         tokens.add_metric([one.name, "completion"], one.completion)
-    yield from (money, tokens)
+    yield from (money, unconfirmed, tokens)
 
 
 def _consensus(status: Mapping[str, Any]) -> Iterator[Metric]:
@@ -224,6 +231,27 @@ def _evaluations(evaluated: Mapping[str, int]) -> Iterator[Metric]:
         examples.add_metric(["ok"], evaluated["examples"] - evaluated["failed"])
         examples.add_metric(["failed"], evaluated["failed"])
         yield examples
+
+
+def _detached_runs(node: ServedNode) -> Iterator[Metric]:
+    """Yield counts for the whole mesh, which all nodes agree on, and the waits of the runs that this node owns."""
+    records = list(node.mesh.state.machine.runs)
+    counts = GaugeMetricFamily("meshnode_detached_runs", "The mesh's detached runs, by status.", labels=["status"])
+    for status in (*UNFINISHED, "done", "failed", "cancelled"):
+        counts.add_metric([status], sum(record.status == status for record in records))
+    yield counts
+    alive = {member.node_id for member in node.members() if member.state == "alive"}
+    yield GaugeMetricFamily(
+        "meshnode_detached_runs_stranded",
+        "Active detached runs whose coordinator is down, or which no node could start.",
+        value=sum(one.status in ACTIVE and (one.owner not in alive or bool(one.reason)) for one in records),
+    )
+    waits = [one.waiting_since for one in node.detached.ownership.progress.values() if one.waiting_since is not None]
+    yield GaugeMetricFamily(
+        "meshnode_detached_run_wait_seconds",
+        "The longest current wait, without a finished row, of a detached run that this node coordinates.",
+        value=max(0.0, time.time() - min(waits)) if waits else 0.0,
+    )
 
 
 def _errors(errors: Mapping[str, int]) -> Iterator[Metric]:

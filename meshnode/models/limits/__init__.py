@@ -12,6 +12,7 @@ reservations       budget reservations, and slow start for requests of unbounded
 set_limit          commits a limit; `remove_limit` removes a manual one
 learned_limits     rate limits learned from response headers
 accounts           limit scopes, parsing and formatting
+budget_refusals    which budget paused a run, and whether it has room again
 budget_calendar    the current budget day and month
 prices             request costs, from the rates in `price_list`
 spend_records      spending history, stored by `spend_database`

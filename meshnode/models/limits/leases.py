@@ -31,6 +31,7 @@ class Charge:
         "least",
         "money",
         "parked",
+        "run",
         "ticket",
         "ticket_s",
         "tokens",
@@ -41,6 +42,7 @@ class Charge:
         self.accounts = accounts
         self.tokens = tokens
         self.money = money
+        self.run = ""  # the run that it is for, if any
         self.behind = 0  # requests of the same caller that wait for this one; see `caller_queues`
         self.entered: list[AccountLeases] | None = None
         self.budgets: list[BudgetLease | None] = []

@@ -26,6 +26,7 @@ from meshnode.models.gateway_address import UNKNOWN_USER
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
+from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.set_limit import commit_limit
@@ -76,6 +77,7 @@ class LimitService:
         self._checkpoint = checkpoint
         self.queues = CallerQueues()
         self.abandoned = AbandonedRequests()
+        self._refusals = BudgetRefusals(mesh, self._synced_period)
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None
         self._next_poll_s = -math.inf
@@ -346,6 +348,11 @@ class LimitService:
             self._calendar.set(clock(), [time.time()])
         return period_of(self.ledger, account, self._calendar.number(clock(), per))
 
+    async def _synced_period(self, account: str, per: Per) -> int:
+        if per != "ever" and clock() >= self._next_poll_s:
+            await self.sync_clock()
+        return self.period(account, per)
+
     async def sync_clock(self) -> None:
         """Update the budget calendar from peers' clocks."""
         if self._clock_task is None:
@@ -485,6 +492,7 @@ class LimitService:
     def _used_up(self, account: str, charge: Charge) -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
         scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
+        self._refusals.add(charge.run, account, charge.money)
         budget, remedy = format_limit(rules, "money"), "raise it"
         message = f"the budget of {name_of(account)} is used up ({budget})"
         if self._shares is not None and (left := self._shares.left(account)):

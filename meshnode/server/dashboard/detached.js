@@ -13,12 +13,12 @@ function formatEta(left) {
 }
 
 function describeProgress(run) {
-  const { failed, infrastructure_failed: infrastructure, seconds_left: left } = run.progress ?? {};
+  const { failed = run.failed, infrastructure_failed: infrastructure, seconds_left: left } = run.progress ?? {};
   return [
     `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.kind === "evaluation" ? "rows" : "trials"}`,
     failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
     left && `about ${formatEta(left)} left`,
-    run.spent_usd !== null && `spent ${run.progress?.spent ? spentOf(run.progress.spent) : usd(run.spent_usd)}`,
+    run.spent_usd !== null && `spent ${run.progress?.spent ? spentOf(run.progress.spent) : spentOf({ usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd })}`,
     run.budget !== null && `budget ${usd(run.budget)}`,
     run.status === "running" && `coordinator ${isolate(run.owner)}`,
     run.by && `by ${isolate(run.by)}`,

@@ -3,7 +3,8 @@
 POST   /detached-runs                          submit JSON lines, as for POST /evaluate; responds 202 with the status
 GET    /detached-runs                          all statuses, newest first
 GET    /detached-runs/RUN                      one status
-GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"}
+GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"};
+                                               before an optimisation's error, {"best"} has its best state
 POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget_usd": USD, "retry_failed": true}
 POST   /detached-runs/RUN/delete               delete all copies
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any, Required
 
 import msgspec
@@ -27,6 +29,7 @@ from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
 from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
+from meshnode.optimisation.history import KIND as OPTIMISATION
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_body, json_response, to_json
@@ -141,7 +144,7 @@ class DetachedRunRoutes:
             result, chunk = waiting.result(), bytearray()
             if isinstance(result, EvaluationResult):
                 async for finished in run.stored_rows():
-                    row = row_with_its_run(to_row(finished, 0))
+                    row = row_with_its_run(to_row(finished))
                     if finished.score < 1:  # for the table of the worst rows
                         row["example"] = plain(to_stored_row(finished).example)
                     chunk += to_json({"row": row}) + b"\n"
@@ -151,6 +154,19 @@ class DetachedRunRoutes:
             summary = result.summary() if isinstance(result, EvaluationResult) else result.to_json()
             yield bytes(chunk) + to_json({"result": summary}) + b"\n"
         except MeshError as error:
+            with suppress(MeshError):
+                async for line in _last_lines(run):
+                    yield to_json(line) + b"\n"
             yield to_json(error_body(error.code, str(error))) + b"\n"
         finally:
             waiting.cancel()
+
+
+async def _last_lines(run: RunHandle) -> AsyncIterator[dict[str, Any]]:
+    """Yield the status of a run that is not done until its work in flight has finished, and then its best state."""
+    while (status := await run.progress()).is_stopping:
+        yield {"status": status}
+        await asyncio.sleep(STATUS_EVERY_S)
+    yield {"status": status}
+    if status.kind == OPTIMISATION and (best := await run.best()) is not None:
+        yield {"best": best}

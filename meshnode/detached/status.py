@@ -1,0 +1,127 @@
+"""Builds a detached run's status from its record, its owner's progress, its stored status and the spend records."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status
+from meshnode.detached.messages import LiveProgress, PollOwner
+from meshnode.errors import MeshError
+from meshnode.evaluation.results import Spent
+from meshnode.mesh import Mesh
+
+POLL_S = 2.0
+UNITS = {"evaluation": "rows", "optimisation": "trials"}
+
+
+class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot of a detached run.
+
+    reason: why it is waiting, paused or failed. waiting_since: the Unix time since which it has waited without
+    finishing a row. is_stopping: it starts no more work, but some is still in flight.
+    owner, copies: node names. done, total: examples, or the trials of an optimisation. score: of the rows so far, or
+    of the best trial. failed, failures: failed rows, in total (None if unknown) and by cause.
+    spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
+    progress: the executor's own report; None unless it is running.
+    """
+
+    run: str
+    name: str
+    kind: str
+    program: str
+    metric: str
+    status: Status
+    reason: str
+    owner: str
+    epoch: int
+    copies: list[str]
+    created: float
+    by: str
+    done: int
+    total: int
+    score: float | None
+    budget: float | None
+    spent_usd: float | None
+    progress: dict[str, Any] | None
+    unconfirmed_usd: float | None = None
+    failed: int | None = None
+    failures: dict[str, int] = {}
+    waiting_since: float | None = None
+    is_stopping: bool = False
+
+    def format_done(self) -> str:
+        """Format the amount of finished work."""
+        return f"{self.done:,} of {self.total:,} {UNITS.get(self.kind, '')}".rstrip()
+
+
+async def poll_owner(mesh: Mesh, record: RunRecord) -> LiveProgress | MeshError | None:
+    """Return the owner's progress, None if it is not working on the run, or the error if it is unreachable."""
+    is_alive = any(one.node_id == record.owner and one.state == "alive" for one in mesh.members())
+    if record.status not in UNFINISHED and not (record.status == "cancelled" and is_alive):
+        return None
+    try:  # a run that was just paused or cancelled still has rows in flight
+        return await mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S)
+    except MeshError as error:
+        return error
+
+
+def status_of(
+    mesh: Mesh,
+    record: RunRecord,
+    polled: LiveProgress | MeshError | None,
+    stored: LiveProgress | None,
+    spent: Spent | None,
+) -> RunStatus:
+    """Combine the sources of a status. polled: the result of `poll_owner`."""
+    spec, live = record.spec, polled if isinstance(polled, LiveProgress) else None
+    known = LiveProgress(record.done, record.score)
+    if live is not None and live.details is not None:
+        known = live
+    elif stored is not None and stored.done >= record.done and (record.done or not record.retry_failed):
+        known = stored
+    details, is_active = known.details or {}, record.status in ACTIVE
+    return RunStatus(
+        run=record.run_id,
+        name=spec.name,
+        kind=spec.kind,
+        program=spec.program,
+        metric=spec.metric,
+        status="queued" if record.status == "running" and known is live and details.get("queued") else record.status,
+        reason=_reason(mesh, record, polled),
+        owner=node_name(mesh, record.owner),
+        epoch=record.epoch,
+        copies=[node_name(mesh, copy.node) for copy in record.copies],
+        created=spec.created_ms / 1000,
+        by=spec.by,
+        done=known.done,
+        total=spec.total,
+        score=known.score,
+        budget=record.budget,
+        spent_usd=known.spent_usd if spent is None else spent.usd,
+        progress=None if live is None else live.details,
+        unconfirmed_usd=None if spent is None else spent.unconfirmed_usd,
+        failed=details.get("failed"),
+        failures=details.get("failures", {}),
+        waiting_since=(live or known).waiting_since if is_active else None,
+        is_stopping=live is not None and live.is_stopping,
+    )
+
+
+def node_name(mesh: Mesh, node: str) -> str:
+    """Return a member's name, or the start of its id if it is unknown."""
+    return next((one.name for one in mesh.members() if one.node_id == node), node[:8])
+
+
+def _reason(mesh: Mesh, record: RunRecord, polled: LiveProgress | MeshError | None) -> str:
+    if isinstance(polled, LiveProgress) and polled.is_stopping:
+        return "waiting for the work in flight to finish"
+    if record.status not in ACTIVE:
+        return record.reason
+    if isinstance(polled, LiveProgress):
+        return record.reason if polled.details is None else polled.details.get("waiting") or ""
+    copies = ", ".join(node_name(mesh, copy.node) for copy in record.copies)
+    if polled is not None:
+        return f"its coordinator is unreachable; waiting for a node with a copy ({copies})"
+    return record.reason or f"waiting for a node with a copy ({copies}) to start it"

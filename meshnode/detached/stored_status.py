@@ -1,0 +1,136 @@
+"""The part of a detached run's status that its replicated record has no room for, stored in the run's copies."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from consensus.machines.runs import RunRecord
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json, to_json
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.local_store import LocalStore
+from meshnode.detached.messages import LiveProgress
+from meshnode.errors import MeshError
+from meshnode.evaluation.store.copies import Delta, Part
+from meshnode.models.limits.budget_refusals import BudgetRefusal
+
+log = structlog.get_logger("meshnode.detached")
+
+STATUS_PART = -999
+WATCH_S = 0.5
+SAVE_S = 10.0
+GAP_S = 30.0  # a wait outlasts this long without a reason, since retries and takeovers hide the reason briefly
+
+
+class StoredStatus(msgspec.Struct, frozen=True):
+    """The latest status that an owner has stored.
+
+    epoch: that of the latest execution. refusals: the shared budgets that paused it. notified: the last event that was
+    posted to its webhook.
+    """
+
+    epoch: int = 0
+    progress: LiveProgress | None = None
+    refusals: Sequence[BudgetRefusal] = ()
+    notified: str = ""
+
+
+def part_in(page: Delta, number: int) -> bytes | None:
+    """Return a part's data from the page that starts at its number, or None if the run has no such part."""
+    return next((part.data for part in page.parts if part.number == number), None)
+
+
+def status_in(page: Delta) -> StoredStatus:
+    """Decode the page that starts at `STATUS_PART`. Runs of earlier releases have an empty status."""
+    try:
+        status: StoredStatus = from_json(part_in(page, STATUS_PART) or b"{}", StoredStatus)
+    except UNDECODABLE:
+        return StoredStatus()
+    return status
+
+
+async def load_status(store: LocalStore, run_id: str) -> StoredStatus:
+    """Read a run's status from this node's copy. Raises StorageError."""
+    return status_in(await store.read(run_id, "parts", STATUS_PART - 1))
+
+
+class WaitClock:
+    """Tracks since when a run has been waiting without finishing any work. Times are Unix times.
+
+    before: the progress of the previous owner, whose wait continues.
+    """
+
+    def __init__(self, now: float, before: LiveProgress | None) -> None:
+        self._since = None if before is None else before.waiting_since
+        self._done = 0 if before is None or self._since is None else before.done
+        self._evaluated = 0
+        self._reason_at = now
+
+    def update(self, now: float, progress: LiveProgress) -> float | None:
+        """Return the start of the current wait, or None if the run is not waiting."""
+        details = progress.details or {}
+        evaluated = details.get("evaluated", 0)  # an optimisation's rows
+        if progress.done > self._done or evaluated > self._evaluated or now - self._reason_at > GAP_S:
+            self._since = None
+        self._done, self._evaluated = max(self._done, progress.done), evaluated
+        if details.get("waiting"):
+            self._since, self._reason_at = self._since or now, now
+        return self._since
+
+
+class StatusWriter:
+    """Stores a run's status during one epoch. notified: returns the event that this node has posted, if any."""
+
+    def __init__(
+        self, record: RunRecord, writer: CopyWriter, live: LiveProgress, notified: Callable[[], str | None]
+    ) -> None:
+        self._record = record
+        self._writer = writer
+        self._live = live
+        self._notified = notified
+        self._stored: StoredStatus | None = None
+
+    async def begin(self) -> None:
+        """Load the status, and store that an execution has begun or an event was posted. Call after fencing."""
+        self._stored = stored = await load_status(self._writer.store, self._record.run_id)
+        if self._record.status == "running":
+            self._live.waiting_since = None if stored.progress is None else stored.progress.waiting_since
+            stored = replace(stored, epoch=self._record.epoch, refusals=())
+        await self._save(stored)
+
+    async def watch(self) -> None:
+        """Time the run's waits and store its progress periodically, until cancelled."""
+        assert self._stored is not None, "call begin() first"
+        clock, saved_at = WaitClock(time.time(), self._stored.progress), time.monotonic()
+        while True:
+            await asyncio.sleep(WATCH_S)
+            self._live.waiting_since = clock.update(time.time(), self._live)
+            if time.monotonic() - saved_at >= SAVE_S or self._notified() not in (None, self._stored.notified):
+                saved_at = time.monotonic()
+                await self._save_progress(self._live.waiting_since, ())
+
+    async def end(self, *, is_waiting: bool, refusals: Sequence[BudgetRefusal] = ()) -> None:
+        """Store the final progress, if this node still can. is_waiting: the run could not continue, and is retried."""
+        await self._save_progress((self._live.waiting_since or time.time()) if is_waiting else None, refusals)
+
+    async def _save_progress(self, waiting_since: float | None, refusals: Sequence[BudgetRefusal]) -> None:
+        if (stored := self._stored) is None:
+            return
+        latest = self._live if self._live.details is not None else stored.progress or self._live
+        progress = replace(latest, waiting_since=waiting_since, is_stopping=False)
+        try:
+            await self._save(replace(stored, progress=progress, refusals=refusals))
+        except MeshError as error:
+            log.info("cannot store the status of a detached run", run=self._record.run_id, error=str(error))
+
+    async def _save(self, status: StoredStatus) -> None:
+        status = replace(status, notified=self._notified() or status.notified)
+        if status != self._stored:
+            await self._writer.write(Delta(parts=[Part(STATUS_PART, to_json(msgspec.to_builtins(status)))]))
+            self._stored = status
