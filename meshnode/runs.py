@@ -11,8 +11,9 @@ This machine's runs need no node; `node=` reads any run of a mesh. All calls blo
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import closing, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
@@ -35,6 +36,7 @@ from meshnode.evaluation.store.remote import RemoteRuns, http_query
 from meshnode.evaluation.store.run_liveness import run_status
 from meshnode.evaluation.store.runs import (
     LAST,
+    MESH,
     Finished,
     Point,
     Run,
@@ -42,6 +44,7 @@ from meshnode.evaluation.store.runs import (
     Runs,
     Scored,
     check_run_id,
+    matching_runs,
     resolve_run,
 )
 from meshnode.evaluation.store.trial_rows import SPAN, TrialRows, all_rows, best_trial
@@ -58,25 +61,18 @@ def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.
     """Load a run by id or name, or the newest run.
 
     runs: a run store's URL. node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh. With
-    neither, the default store comes first, then the mesh of a node on this machine.
+    neither, it is the newest match in the default store and in the meshes of this machine's nodes.
 
     Raises InvalidInput if there is no such run, StorageError and Unreachable.
     """
     if node is not None:
         return _load_from_mesh(run, _find_node(node, runs))
-    store = open_runs(runs or default_url())
-    try:
+    with ExitStack() as stack:
+        store = stack.enter_context(closing(open_runs(runs or default_url())))
+        if runs is None and (remote := _load_through_local_nodes(run, next(matching_runs(store, run), None))):
+            return remote
         local = find(store, run)
-    except BaseException as error:
-        store.close()
-        if isinstance(error, InvalidInput) and runs is None and (remote := _load_through_local_nodes(run)):
-            return remote
-        raise
-    # This machine's copy of a detached run may be stale.
-    with suppress(Unreachable):
-        if runs is None and local.settings.get("detached") and (remote := _load_through_local_nodes(local.run_id)):
-            store.close()
-            return remote
+        stack.pop_all()
     return local
 
 
@@ -108,18 +104,33 @@ def _load_from_mesh(run: str, node: node_registry.LocalNode) -> KeptRun:
     return KeptRun(store, store.load_run(check_run_id(run)))
 
 
-def _load_through_local_nodes(run: str) -> KeptRun | None:
-    """Return None if no local node's mesh has the run. Raises Unreachable if one may have it, but cannot read it."""
-    unreachable = None
-    for node in {node.mesh_id: node for node in node_registry.running()}.values():
-        with suppress(MeshError):
-            try:
-                return _load_from_mesh(run, node)
-            except Unreachable as error:
-                unreachable = error
-    if unreachable is not None:
-        raise unreachable
-    return None
+def _load_through_local_nodes(run: str, local: Run | None) -> KeptRun | None:
+    """Return the best match in the meshes of this machine's nodes, or None unless it is better than `local`.
+
+    Raises Unreachable if a mesh may have a better match, but cannot read it.
+    """
+    is_id = local is not None and local.run_id == run
+    if local is not None and is_id and not local.settings.get("detached"):
+        return None
+    found: list[KeptRun] = []
+    # A node in this process may be waiting for this very thread.
+    for node in {node.mesh_id: node for node in node_registry.running() if node.pid != os.getpid()}.values():
+        try:
+            found.append(_load_from_mesh(run, node))
+        except Unreachable:
+            if not is_id:
+                raise
+        except MeshError:
+            continue
+        else:
+            if found[-1].run_id == run:
+                return found[-1]
+            if local is not None and local.settings.get("detached") and local.settings.get(MESH) == node.mesh_id:
+                local = None  # the mesh knows better than this copy, which may be stale or deleted
+    best = max(found, key=lambda one: one.run.created, default=None)
+    if best is None or local is None:
+        return best
+    return best if not is_id and best.run.created > local.created else None
 
 
 class KeptRun:

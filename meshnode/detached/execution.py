@@ -13,16 +13,15 @@ from msgspec.structs import replace
 from consensus.machines.runs import RunRecord
 from meshnode.core.text.json_text import to_json
 from meshnode.detached import inputs
+from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.budget import budget_limit
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.evaluation.store.copies import Delta, Part
 from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, State
 from meshnode.mesh import Mesh
-from meshnode.models.limits.set_limit import commit_limit
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.state.variables import Variables
 
@@ -66,8 +65,7 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
         if progress.spent is not None:
             live.spent_usd = progress.spent.usd
 
-    if record.budget is not None:  # the account outlives this owner, so spending carries over
-        await commit_limit(mesh.state, budget_limit(run_id, record.budget))
+    await apply_budget(mesh, record, writer)
     options = inputs.decode_options((await writer.store.read(run_id, "parts", inputs.OPTIONS - 1)).parts[0])
     runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
     options |= {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}

@@ -43,11 +43,17 @@ def budget_limit(run_id: str, budget: float) -> Limit:
 
 @asynccontextmanager
 async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncIterator[None]:
-    """Limit this run's model spending to `budget` dollars; None means unlimited."""
+    """Limit a run's model spending, earlier executions included, to `budget` dollars; None means unlimited.
+
+    Raises InvalidInput, StorageError, NoLeader or OutcomeUnknown.
+    """
     if budget is None:
         yield
         return
-    await commit_limit(mesh.state, budget_limit(run_id, budget))
+    budget_limit(run_id, budget)
+    # A killed process leaves its account behind, whose spending would count twice.
+    await commit_limit(mesh.state, Limit(account_of_run(run_id), NONE))
+    await commit_budget(mesh, run_id, budget, await charged_usd(mesh, run_id))
     try:
         yield
     finally:
@@ -55,6 +61,18 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
             await asyncio.shield(commit_limit(mesh.state, Limit(account_of_run(run_id), NONE)))
         except MeshError as error:
             log.warning("could not remove the budget of a finished run", run=run_id, error=str(error))
+
+
+async def commit_budget(mesh: Mesh, run_id: str, budget_usd: float, earlier_usd: float) -> None:
+    """Set the limit of a run's account. earlier_usd: the run's spending before the account was opened."""
+    await commit_limit(mesh.state, budget_limit(run_id, max(budget_usd - earlier_usd, 1 / NANO)))  # 0 is unlimited
+
+
+async def charged_usd(mesh: Mesh, run_id: str) -> float:
+    """Return a run's recorded spending, unconfirmed reservations included. Raises StorageError."""
+    nodes = {mesh.me.node_id, *(member.node_id for member in replica_candidates(mesh))}
+    sums = await mesh_spend(mesh, nodes, spend_records.GetSpend("run", only=run_id), POLL_S)
+    return sum(one.money for one in sums) / NANO
 
 
 async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:

@@ -33,7 +33,8 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
-from meshnode.evaluation.store.runs import runs_in_mesh
+from meshnode.evaluation.store import default_url
+from meshnode.evaluation.store.runs import is_generated_id, runs_in_mesh
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
@@ -415,7 +416,7 @@ class Node:
         program or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the
         run store raise.
         """
-        request = evaluation_request(program, self._with_defaults(program, options))
+        request = evaluation_request(program, await self._completed(program, options))
         with (
             self.active_evaluations.watch(program, request.on_progress) as note,
             self._run_scope(f"evaluate {program}"),
@@ -433,7 +434,7 @@ class Node:
         Raises InvalidInput (nothing to vary, unknown strategy), MeshError if every example fails because of a missing
         key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
         """
-        request = optimisation_request(program, self._with_defaults(program, options))
+        request = optimisation_request(program, await self._completed(program, options))
         with self._run_scope(f"optimize {program}"):
             return await run_optimisation(self.mesh, program, examples, request, Pins(self.mesh, self.variables))
 
@@ -446,11 +447,14 @@ class Node:
             )
         return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
-    def _with_defaults(self, program: str, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Add this node's defaults to a run's options. Raises Closed if the node is leaving."""
+    async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Add this node's defaults to a run's options, and resolve the name of a run to resume as the mesh does."""
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        return {"keep": True, "task_timeout_s": self._task_timeout(str(program)), **options}
+        options: dict[str, Any] = {"keep": True, "task_timeout_s": self._task_timeout(str(program)), **given}
+        if isinstance(run := options.get("run"), str) and not is_generated_id(run) and _is_default(options.get("runs")):
+            options["run"] = await MeshRuns(self, "local").find_here(run)
+        return options
 
     def _task_timeout(self, program: str) -> float:
         """Return the default task timeout: the program's own, or else the configured one."""
@@ -488,3 +492,7 @@ class Node:
         finally:
             if self._stack is not None:
                 await self._stack.aclose()
+
+
+def _is_default(runs: object) -> bool:
+    return runs is None or (isinstance(runs, str) and runs == default_url())

@@ -31,7 +31,6 @@ from meshnode.evaluation.run_writer import open_run
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
-from meshnode.optimisation.budget import remaining_budget
 from meshnode.optimisation.history import History
 from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
 from meshnode.optimisation.options import OptimizeOptions
@@ -109,8 +108,7 @@ class Optimizer:
         """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
         state: Any = "failed"
         try:
-            remaining = await remaining_budget(self._mesh, self._run_id, self._plan.budget_usd)
-            async with within_budget(self._mesh, self._run_id, remaining):
+            async with within_budget(self._mesh, self._run_id, self._plan.budget_usd):
                 await self._search(strategy)
             state = "done" if self._budget_error is None else "stopped"
         except asyncio.CancelledError:

@@ -68,6 +68,35 @@ class MeshRuns:
         ordered = sorted(runs.values(), key=lambda run: (run["created"], run["run_id"]), reverse=True)
         return ordered[: int(params.get("limit", 100))]  # validated by the local query
 
+    async def find(self, run: str) -> str:
+        """Translate a name or "last" into the id of the newest such run. An id or an unknown name is returned as it is.
+
+        Detached runs are ordered by the replicated log, whatever their submitters' clocks said, and count even while
+        their copies are down.
+        """
+        if is_generated_id(run):
+            return run
+        listed = await self.newest({"limit": "5" if run == LAST else "200", "match": run})  # earlier releases list all
+        if any(one["run_id"] == run for one in listed):
+            return run
+        records = await self._records()
+        named = (one for one in listed if run in (LAST, one.get(NAME)) and one["run_id"] not in records)
+        found = [(one["created"], one["run_id"]) for one in named]
+        detached = [one for one in records.values() if run in (LAST, one.spec.name) and one.status != "deleted"]
+        found += [(one.spec.created_ms / 1000, one.run_id) for one in detached[-1:]]
+        return max(found)[1] if found else run
+
+    async def find_here(self, run: str) -> str:
+        """Like `find`, for resuming. Raises InvalidInput if the run that is meant is stored on another machine."""
+        if (found := await self.find(run)) != run:
+            try:
+                await self._query_local("rows", {"run": found})  # selects no row
+            except InvalidInput:
+                raise InvalidInput(
+                    f"{run!r} means run {found}, which another machine stores; resume it there, or give a run's id"
+                ) from None
+        return found
+
     async def query(self, query: str, params: Mapping[str, str], node: str = "") -> bytes:
         """Run a query where `params["run"]` is stored. node: a hint. Raises InvalidInput for an unknown run."""
         run, record = await self._resolve(params["run"])
@@ -117,19 +146,10 @@ class MeshRuns:
         return {}
 
     async def _resolve(self, run: str) -> tuple[str, RunRecord | None]:
-        """Translate "last" or a name into an id."""
-        if run == LAST and (newest := await self.newest({"limit": "5"})):
-            run = newest[0]["run_id"]
-        elif not is_generated_id(run):  # a name may have been used on several nodes
-            listed = await self.newest({"limit": "200"})
-            if all(one["run_id"] != run for one in listed):
-                run = next((one["run_id"] for one in listed if one.get(NAME) == run), run)
-        records = await self._records()
-        named = (record for record in records.values() if record.spec.name == run and record.status != "deleted")
-        record = records.get(run) or max(named, key=lambda record: record.spec.created_ms, default=None)
-        if record is not None and record.status == "deleted":
+        run = await self.find(run)
+        if (record := (await self._records()).get(run)) is not None and record.status == "deleted":
             raise InvalidInput(f"run {run} was deleted; `meshnode runs list` shows the others")
-        return (run, None) if record is None else (record.run_id, record)
+        return run, record
 
     async def _query_any(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
         """Try the likely nodes, then search the mesh."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -22,7 +22,17 @@ from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import read_records
 from meshnode.evaluation.store.run_liveness import resume_hint, run_status
-from meshnode.evaluation.store.runs import LAST, MESH, NAME, Finished, Run, RunReader, Runs, all_runs, no_such_run
+from meshnode.evaluation.store.runs import (
+    MESH,
+    NAME,
+    Finished,
+    Run,
+    RunReader,
+    Runs,
+    all_runs,
+    matching_runs,
+    no_such_run,
+)
 from meshnode.evaluation.store.trial_rows import TrialRows
 from meshnode.evaluation.stored_row import split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
@@ -76,9 +86,12 @@ def limit_of(params: Mapping[str, str]) -> int:
 
 
 def newest(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any]]:
-    """List the newest runs, with scores where the summary has them."""
+    """List the newest runs, with scores where the summary has them. `match` selects an id, a name or "last"."""
     with _store() as store:
-        found = _visible_runs(store, meshes, limit_of(params))
+        if "match" in params:  # several, since the first may be copies of runs that were just deleted
+            found = list(islice((run for run in matching_runs(store, params["match"]) if _is_visible(run, meshes)), 5))
+        else:
+            found = _visible_runs(store, meshes, limit_of(params))
     return [(asdict(run) if "whole" in params else {}) | _run_summary(run) for run in found]
 
 
@@ -280,11 +293,8 @@ def _visible_runs(store: Runs, meshes: Meshes, limit: int) -> list[Run]:
 
 def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
     """Find a run. A private run gives the same error as an unknown one, and the error lists no private ids."""
-    with suppress(InvalidInput):
-        if _is_visible(run := store.load_run(run_id), meshes):
-            return KeptRun(store, run)
-    for run in all_runs(store):
-        if run_id in (LAST, run.settings.get(NAME)) and _is_visible(run, meshes):
+    for run in matching_runs(store, run_id):
+        if _is_visible(run, meshes):
             return KeptRun(store, run)
     raise no_such_run(run_id, _visible_runs(store, meshes, 5))
 

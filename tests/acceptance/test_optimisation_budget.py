@@ -1,4 +1,4 @@
-"""One dollar cap for a whole optimisation, checked against the requests that the model server received."""
+"""One dollar cap for a run's whole life, checked against the requests that the model server received."""
 
 import json
 import subprocess
@@ -7,8 +7,9 @@ import sys
 import pytest
 
 import meshnode
-from tests.e2e.conftest import Cluster
+from tests.e2e.conftest import Cluster, get
 from tests.meshnode.integrations.dspy.model import Model
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("optimisation_budget")
 
@@ -17,6 +18,12 @@ import dspy, meshnode
 app = meshnode.App()
 app.lm(lambda: dspy.LM("mesh/m", max_tokens=1, cache=False, num_retries=0))
 app.program("qa")(lambda: dspy.Predict("question -> answer"))
+
+def ask_then_fail(inputs, session):
+    session.models.chat("m", inputs["question"], max_tokens=1)
+    return {"answer": {"q0": "a0", "q1": "a1", "q2": "a2", "q3": "a3"}[inputs["question"]]}
+
+app.program("picky")(lambda: ask_then_fail)
 """
 SCRIPT = """
 import json, sys, dspy, meshnode
@@ -127,3 +134,24 @@ def test_reflection_and_proposal_requests_count(mesh, optimizer):
     cluster.meshnode("promote", "qa", "--rollback")
     assert response["version"] == version
     assert response["prediction"] == {"answer": "a0"}, "DSPy's saved demo is in the prompt"
+
+
+def test_a_resumed_evaluation_counts_what_it_has_spent(mesh):
+    cluster, model = mesh
+    line, before = ("eval", "qa", f"{cluster.folder}/dev.jsonl", "--metric=exact", "--keep"), model.total
+    for more in (("--name=capped",), ("--resume=capped",)):
+        assert "is used up" in cluster.meshnode(*line, "--budget-usd=0.05", *more, check=False).stderr
+        assert model.total - before <= 5
+    assert cluster.json(*line, "--budget-usd=1", "--resume=capped")["examples"] == 8
+
+
+@pytest.mark.parametrize("first_budget", [("--budget-usd=0.10",), ()], ids=["kept", "added"])
+def test_a_retry_counts_what_a_finished_detached_run_has_spent(mesh, first_budget):
+    cluster, model = mesh
+    line, before = ("eval", "picky", f"{cluster.folder}/dev.jsonl", "--metric=exact", "--detach"), model.total
+    run = cluster.json(*line, *first_budget)["run"]
+    assert cluster.json("runs", "wait", run)["failed"] == 4
+    wait_until(lambda: run not in json.dumps(get(cluster.nodes[0].http, "/models/limits")))  # its account is closed
+    cluster.meshnode("runs", "resume", run, "--retry-failed", *(() if first_budget else ("--budget-usd=0.10",)))
+    assert "is used up" in cluster.meshnode("runs", "wait", run, check=False).stderr
+    assert model.total - before <= 10

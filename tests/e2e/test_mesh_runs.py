@@ -76,3 +76,15 @@ def test_run_made_outside_the_mesh_stays_on_its_host(hosts, run_id, settings):
     proxied = urllib.request.Request(f"http://{a.http}/data/runs", headers={"Forwarded": "for=unknown"})
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(proxied) as response:
         assert (run_id in response.read().decode()) == (run_id == "unmarked")
+
+
+def test_name_means_the_newest_run_although_this_host_has_an_older_one(hosts, tmp_path):
+    data = tmp_path / "dev.jsonl"
+    data.write_text('{"text": "ab", "answer": "ba"}\n')
+    line = ("eval", "reverse", str(data), "--metric", "exact", "--keep")
+    older, newer = (hosts.json(*line, "--name", "nightly", "--node", node)["run"] for node in "ba")
+    for name in ("nightly", "last"):
+        assert hosts.json("runs", "show", name)["run_id"] == newer
+    assert hosts.json("runs", "show", "nightly", "--runs", hosts.environment["MESHNODE_RUNS"])["run_id"] == older
+    refused = hosts.meshnode(*line, "--resume", "nightly", "--node", "b", check=False)
+    assert f"means run {newer}, which another machine stores" in refused.stderr

@@ -6,7 +6,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Literal, Protocol, TypeAlias
 
@@ -236,14 +236,15 @@ def check_run_id(run_id: str) -> str:
 
 
 def resolve_run(store: Runs, run: str) -> Run:
-    """Load a run by id, or else the newest with this name; "last" matches any. Raises InvalidInput or StorageError."""
-    try:
-        return store.load_run(run)
-    except InvalidInput:
-        for found in all_runs(store):
-            if run in (LAST, found.settings.get(NAME)):
-                return found
-        raise
+    """Load the first of `matching_runs`. Raises InvalidInput or StorageError."""
+    return next(matching_runs(store, run), None) or store.load_run(run)
+
+
+def matching_runs(store: Runs, run: str) -> Iterator[Run]:
+    """Yield the run with this id, and then those with this name, newest first. "last" matches any name."""
+    with suppress(InvalidInput):
+        yield store.load_run(run)
+    yield from (found for found in all_runs(store) if run in (LAST, found.settings.get(NAME)))
 
 
 def all_runs(store: Runs) -> Iterator[Run]:

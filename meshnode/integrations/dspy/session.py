@@ -20,7 +20,6 @@ from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy_provider import PREFIX, charging_to
 from meshnode.mesh import Mesh
-from meshnode.optimisation.budget import remaining_budget
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -87,8 +86,8 @@ class DspySession:
 
     async def _set_limit(self, mesh: Mesh) -> AsyncExitStack:
         """Set the run's budget, and return an exit stack that removes it."""
-        stack, remaining = AsyncExitStack(), await remaining_budget(mesh, self.run, self._budget_usd)
-        await stack.enter_async_context(within_budget(mesh, self.run, remaining))
+        stack = AsyncExitStack()
+        await stack.enter_async_context(within_budget(mesh, self.run, self._budget_usd))
         return stack
 
 
