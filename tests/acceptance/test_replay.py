@@ -1,0 +1,130 @@
+"""Unmodified DSPy optimizers and vendor SDKs, recorded and replayed by the gateway of a job."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from pathlib import Path
+
+import pytest
+
+from benchmarks.jobs import model
+from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
+from tests.meshnode.models.stub import RecordedRequest, Write, whole
+from tests.meshnode.server.gateway.replay.conftest import Job, job  # noqa: F401 - fixture
+from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
+from tests.waiting import until
+
+TUNE = (Path(model.__file__).parent / "scripts" / "tune.py").read_text()
+KILL_AFTER = 100
+CLIENTS = """
+import asyncio, json
+import anthropic, dspy, litellm, openai
+
+def user(text):
+    return [{"role": "user", "content": text}]
+
+async def asynchronous():
+    chat = await openai.AsyncOpenAI().chat.completions.create(model="gpt-4o", messages=user("async"))
+    other = await litellm.acompletion("openai/gpt-4o", user("async LiteLLM"))
+    return [chat.choices[0].message.content, other.choices[0].message.content]
+
+gpt, claude = openai.OpenAI(), anthropic.Anthropic()
+message = {"model": "claude-sonnet-4-5", "max_tokens": 9}
+with claude.messages.stream(messages=user("stream"), **message) as stream:
+    texts = [stream.get_final_text()]
+chunks = gpt.chat.completions.create(model="gpt-4o", messages=user("stream"), stream=True)
+events = gpt.responses.create(model="gpt-4o", input="stream", stream=True)
+texts += [
+    "".join(chunk.choices[0].delta.content or "" for chunk in chunks),
+    "".join(event.delta for event in events if event.type == "response.output_text.delta"),
+    gpt.chat.completions.create(model="gpt-4o", messages=user("plain")).choices[0].message.content,
+    gpt.responses.create(model="gpt-4o", input="plain").output_text,
+    claude.messages.create(messages=user("plain"), **message).content[0].text,
+    *asyncio.run(asynchronous()),
+]
+for name in ("openai/gpt-4o", "anthropic/claude-sonnet-4-5"):
+    texts.append(litellm.completion(name, user("LiteLLM")).choices[0].message.content)
+    for engine in ("auto", "litellm"):
+        texts.append(dspy.LM(name, engine=engine)(f"DSPy {engine}")[0])
+assert gpt.embeddings.create(model="text-embedding-3-small", input="abc").data[0].embedding == [3, 1]
+assert dspy.Embedder("openai/text-embedding-3-small")("abcd").tolist() == [4, 1]
+print(json.dumps(texts))
+"""
+EQUAL_REQUESTS = """
+import asyncio, json, random, sys, time
+from concurrent.futures import ThreadPoolExecutor
+import dspy
+
+jitter = random.SystemRandom().random
+cached = dspy.LM("openai/small", temperature=1.0, engine=sys.argv[1], model_type="chat")
+kinds = {
+    "cached": lambda _: cached,
+    "rollouts": lambda number: cached.copy(rollout_id=number % 4),
+    "uncached": lambda _: cached.copy(cache=False),
+}
+
+def in_thread(kind, number):
+    time.sleep(jitter() * 0.02)
+    return kinds[kind](number)(kind)[0]
+
+async def in_task(kind, number):
+    await asyncio.sleep(jitter() * 0.02)
+    return (await kinds[kind](number).acall(f"async {kind}"))[0]
+
+async def tasks():
+    return [await asyncio.gather(*(in_task(kind, number) for number in range(8))) for kind in kinds]
+
+threads = [list(ThreadPoolExecutor(8).map(in_thread, [kind] * 8, range(8))) for kind in kinds]
+print(json.dumps(threads + asyncio.run(tasks())))
+"""
+
+
+@pytest.fixture
+async def vendor_job(job: Job, nodes, monkeypatch: pytest.MonkeyPatch) -> Job:  # noqa: F811
+    """A job whose mesh has another node, which offers OpenAI's and Anthropic's models."""
+    for name in ("OPENAI", "ANTHROPIC"):
+        monkeypatch.setenv(f"{name}_API_KEY", f"made-up-{name}-key")
+    await nodes.start("b", models={name: {"base": job.server.base} for name in ("openai/*", "anthropic/*")})
+    return job
+
+
+async def test_clients_reach_the_gateway_unchanged_and_replay(vendor_job: Job) -> None:
+    vendor_job.server.answer_by(vendor_response)
+    for _ in range(2):
+        output, gateway = await vendor_job.output(CLIENTS)
+        assert json.loads(output) == [TEXT] * 14
+    assert gateway.report.replayed == len(vendor_job.server.asked) == 16
+    assert [row.prediction["output"] for row in await vendor_job.rows()] == [TEXT] * 14 + [""] * 2
+
+
+@pytest.mark.parametrize("engine", ["auto", "litellm"])
+async def test_equal_dspy_requests_share_or_sample_as_intended_and_replay(job: Job, engine: str) -> None:  # noqa: F811
+    first, _ = await job.output(EQUAL_REQUESTS, engine)
+    again, gateway = await job.output(EQUAL_REQUESTS, engine)
+    assert [len(set(texts)) for texts in json.loads(first)] == [1, 4, 8] * 2
+    assert again == first
+    assert (gateway.report.replayed, gateway.report.requested) == (26, 0)
+
+
+@pytest.mark.parametrize("optimizer", ["gepa", "mipro", "simba", "search"])
+async def test_a_killed_optimizer_pays_for_nothing_twice(vendor_job: Job, optimizer: str) -> None:
+    async def respond(request: RecordedRequest, write: Write) -> None:
+        await asyncio.sleep(random.random() * 0.02)
+        await whole(200, model.response_to(request.path, request.json))(request, write)
+
+    server = vendor_job.server
+    server.answer_by(respond)
+    async with vendor_job.attempt() as gateway:
+        process = await vendor_job.python(gateway, TUNE, optimizer)
+        await until(lambda: len(server.asked) >= KILL_AFTER or process.returncode is not None, within_s=120)
+        process.kill()
+        await process.communicate()
+    _, resumed = await vendor_job.output(TUNE, optimizer)
+    _, replayed = await vendor_job.output(TUNE, optimizer)
+    assert resumed.report.replayed == resumed.report.recorded >= KILL_AFTER
+    assert resumed.report.requested > 0
+    assert not resumed.report.has_diverged
+    assert (replayed.report.replayed, replayed.report.requested) == (len(server.asked), 0)
+    assert len({(vendor_job.folder / f"home-{number}" / "best.json").read_text() for number in (2, 3)}) == 1
