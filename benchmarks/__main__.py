@@ -25,6 +25,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "idle": (["10"], "resource usage of idle nodes"),
     "evaluation": ([], "evaluation on one node and on several"),
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),
+    "jobs": (["--rounds=1", "--metric-calls=200", "--responses=10000"], "jobs: start, overhead, replay and failover"),
     "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
     "relay": (["1"], "an outbound-only worker vs. a directly connected one"),
     "rescoring": (["10000"], "rescoring a stored run vs. a script over JSON Lines"),

@@ -1,6 +1,7 @@
 """An OpenAI-compatible model that fills DSPy's output fields at random, and counts the requests that it would bill.
 
-`python -m benchmarks.jobs.model LATENCY_S` prints its base URL. It uses only the standard library.
+`python -m benchmarks.jobs.model LATENCY_S [repeatable]` prints its base URL. A repeatable model's response depends
+only on the request. It uses only the standard library.
 """
 
 import asyncio
@@ -20,22 +21,22 @@ def billed(base):
         return json.load(response)
 
 
-def random_text(request):
+def random_text(request, rng):
     """Return text in the format that the request's prompt asks for."""
     prompt = json.dumps(request).replace("\\n", "\n")
-    remark = f"Consider clue {random.getrandbits(48):x} before you choose a team."
+    remark = f"Consider clue {rng.getrandbits(48):x} before you choose a team."
     if "`new_instruction`" in prompt:
         return json.dumps({"new_instruction": remark})
     if not (outputs := re.search(r"Your output fields are:\n((?:\d+\. `\w+`.*\n|(?!\d|All |Output ).*\n)+)", prompt)):
         return f"```\n{remark}\n```"
-    special = {"team": random.choice(TEAMS), "module_advice": json.dumps({"predict": remark})}
+    special = {"team": rng.choice(TEAMS), "module_advice": json.dumps({"predict": remark})}
     values = {name: special.get(name, remark) for name in re.findall(r"(?m)^\d+\. `(\w+)`", outputs[1])}
     layout = "[[ ## {0} ## ]]\n{1}" if "[[ ## completed ## ]]" in prompt else "<{0}>\n{1}\n</{0}>"
     return "\n\n".join(layout.format(*field) for field in values.items())
 
 
-def response_to(path, request):
-    text, common = random_text(request), {"id": f"r{random.getrandbits(64):x}", "model": request["model"]}
+def response_to(path, request, rng=random):
+    text, common = random_text(request, rng), {"id": f"r{random.getrandbits(64):x}", "model": request["model"]}
     if path.endswith("/responses"):
         item = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": text}]}
         return {**common, "status": "completed", "output": [item], "usage": {"input_tokens": 400, "output_tokens": 40}}
@@ -43,7 +44,7 @@ def response_to(path, request):
     return {**common, "choices": [choice], "usage": {"prompt_tokens": 400, "completion_tokens": 40}}
 
 
-async def serve(latency_s):
+async def serve(latency_s, is_repeatable):
     count = 0
 
     async def handle(reader, writer):
@@ -55,8 +56,10 @@ async def serve(latency_s):
                 if method == "POST":
                     body = await reader.readexactly(int(re.search(r"(?i)content-length: *(\d+)", head)[1]))
                     count += 1
-                    await asyncio.sleep(latency_s * random.uniform(0.9, 1.1))
-                    result = response_to(path, json.loads(body))
+                    request = json.loads(body)
+                    rng = random.Random(json.dumps(request, sort_keys=True)) if is_repeatable else random
+                    await asyncio.sleep(latency_s * rng.uniform(0.9, 1.1))
+                    result = response_to(path, request, rng)
                 data = json.dumps(result).encode()
                 writer.write(
                     b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n%b"
@@ -70,4 +73,4 @@ async def serve(latency_s):
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(float(sys.argv[1])))
+    asyncio.run(serve(float(sys.argv[1]), "repeatable" in sys.argv))

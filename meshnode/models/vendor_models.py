@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar
 
+from msgspec.structs import replace
+
 from channels.transport import ChannelName
 from meshnode.core.config.models import JobKeySettings, ModelSettings, is_model_name
 from meshnode.core.config.vendors import VENDORS, vendor_of, vendors_for
@@ -41,7 +43,7 @@ def vendor_settings(model: str, configured: Mapping[str, ModelSettings]) -> Mode
     """Return the settings of the wildcard among `configured` that serves a model."""
     for vendor in vendors_for(model) if is_model_name(model) else ():
         if (settings := configured.get(vendor.wildcard)) is not None and vendor.serves(model, settings.base):
-            return settings
+            return replace(settings, model=model.partition("/")[2]) if vendor.compatible_base else settings
     return None
 
 
@@ -69,9 +71,8 @@ def job_key_settings(secrets: Mapping[str, str], configured: Mapping[str, ModelS
     for vendor in VENDORS.values():
         if (variable := vendor.key_variable(secrets)) is not None:
             is_own_gateway = vendor.key_variable(os.environ) is None and os.environ.get(vendor.key_variables[0])
-            usual = configured.get(vendor.wildcard) or ModelSettings(
-                api=vendor.name, base=None if is_own_gateway else vendor.base(os.environ)
-            )
+            base = (None if is_own_gateway else vendor.base(os.environ)) or vendor.compatible_base
+            usual = configured.get(vendor.wildcard) or ModelSettings(api=vendor.defaults["api"], base=base)
             values = {name: getattr(usual, name) for name in ModelSettings.__struct_fields__}
             values |= {"base": vendor.base(secrets) or usual.base, "key_env": None, "key_file": None}
             found[vendor.wildcard] = JobKeySettings(**values, read_key=secrets[variable].strip)

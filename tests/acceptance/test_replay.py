@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.jobs import model
+from meshnode.core.config.vendors import VENDORS
 from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
 from tests.meshnode.models.stub import RecordedRequest, Write, whole
 from tests.meshnode.server.gateway.replay.conftest import Job, job  # noqa: F401 - fixture
@@ -51,6 +52,13 @@ for name in ("openai/gpt-4o", "anthropic/claude-sonnet-4-5"):
 assert gpt.embeddings.create(model="text-embedding-3-small", input="abc").data[0].embedding == [3, 1]
 assert dspy.Embedder("openai/text-embedding-3-small")("abcd").tolist() == [4, 1]
 print(json.dumps(texts))
+"""
+OTHER_VENDORS = """
+import sys, dspy, litellm
+
+for vendor in sys.argv[1:]:
+    print(litellm.completion(f"{vendor}/org/tiny", [{"role": "user", "content": "LiteLLM"}]).choices[0].message.content)
+    print(dspy.LM(f"{vendor}/org/tiny")("DSPy")[0])
 """
 EQUAL_REQUESTS = """
 import asyncio, json, random, sys, time
@@ -97,6 +105,19 @@ async def test_clients_reach_the_gateway_unchanged_and_replay(vendor_job: Job) -
         assert json.loads(output) == [TEXT] * 14
     assert gateway.report.replayed == len(vendor_job.server.asked) == 16
     assert [row.prediction["output"] for row in await vendor_job.rows()] == [TEXT] * 14 + [""] * 2
+
+
+async def test_keys_of_compatible_vendors_go_through_the_gateway(job: Job) -> None:  # noqa: F811
+    job.server.answer_by(vendor_response)
+    vendors = [vendor for vendor in VENDORS.values() if vendor.compatible_base]
+    secrets = {vendor.key_variables[0]: f"made-up-{vendor.name}" for vendor in vendors}
+    secrets |= {vendor.base_variables[0]: job.server.base for vendor in vendors}
+    for _ in range(2):
+        output, gateway = await job.output(OTHER_VENDORS, *(vendor.name for vendor in vendors), **secrets)
+        assert output.split().count(TEXT) == 2 * len(vendors)
+    assert gateway.report.replayed == 2 * len(vendors)
+    sent = [(one.headers["authorization"], one.json["model"]) for one in job.server.asked]
+    assert sent == [(f"Bearer made-up-{vendor.name}", "org/tiny") for vendor in vendors for _ in range(2)]
 
 
 @pytest.mark.parametrize("engine", ["auto", "litellm"])

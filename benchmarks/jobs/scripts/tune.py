@@ -1,6 +1,6 @@
-"""An ordinary DSPy optimisation, which knows nothing of meshnode: `python tune.py OPTIMIZER [METRIC_CALLS]`.
+"""An ordinary DSPy optimisation, which knows nothing of meshnode: `python tune.py OPTIMIZER [METRIC_CALLS [SEED]]`.
 
-It shuffles without a seed, and its data has duplicates, whose requests race for DSPy's cache.
+It shuffles without a seed by default, and its data has duplicates, whose requests race for DSPy's cache.
 """
 
 import random
@@ -12,7 +12,7 @@ import dspy
 THREADS = 8
 
 
-def is_right(example, prediction, trace=None, pred_name=None, pred_trace=None):
+def is_right(example, prediction, trace=None, pred_name=None, pred_trace=None):  # noqa: ARG001 - GEPA passes them
     return float(prediction.team == example.team)
 
 
@@ -33,6 +33,8 @@ def optimise(name, program, train, validation):
 dspy.configure(lm=dspy.LM("openai/gpt-4o-mini", temperature=1.0))
 tickets = [dspy.Example(text=f"About order {n // 2}", team=("billing", "shipping")[n // 2 % 2]) for n in range(120)]
 tickets = [ticket.with_inputs("text") for ticket in tickets]
+if len(sys.argv) > 3:
+    random.seed(sys.argv[3])
 random.shuffle(tickets)
 began = time.monotonic()
 optimise(sys.argv[1], dspy.ChainOfThought("text -> team"), tickets[:80], tickets[80:]).save("best.json")

@@ -12,18 +12,28 @@ MESH_KEY_PREFIX = "sk-mesh-"
 
 
 class Vendor(NamedTuple):
-    """name: also its `api`. models: matches the start of its model names. version: the last part of its base URL."""
+    """A vendor. models: matches the start of its model names. version: the last part of its base URL.
+
+    compatible_base: the URL of an OpenAI-compatible vendor. Several of them serve the same models, so their names in
+    the mesh start with "VENDOR/".
+    """
 
     name: str
     models: re.Pattern[str]
     key_variables: tuple[str, ...]
     base_variables: tuple[str, ...]
     version: str = ""
+    compatible_base: str | None = None
 
     @property
     def wildcard(self) -> str:
         """The name under which a node offers all of the vendor's models."""
         return f"{self.name}/*"
+
+    @property
+    def defaults(self) -> dict[str, str]:
+        """The settings that its wildcard's section need not give."""
+        return {"api": self.name} if self.compatible_base is None else {"api": "openai", "base": self.compatible_base}
 
     def key_variable(self, variables: Mapping[str, str]) -> str | None:
         """Return the name of the variable that holds the vendor's key. A gateway's key is not one."""
@@ -41,6 +51,11 @@ class Vendor(NamedTuple):
         """Return whether to send a model's requests to this vendor. An OpenAI-compatible proxy may have any model."""
         is_proxy = self.name == "openai" and base is not None and not base.startswith("https://api.openai.com/")
         return is_proxy or self.models.match(model) is not None
+
+
+def _compatible(name: str, base: str, *other_keys: str) -> Vendor:
+    keys, bases = (f"{name.upper()}_API_KEY", *other_keys), (f"{name.upper()}_API_BASE", f"{name.upper()}_BASE_URL")
+    return Vendor(name, re.compile(f"{name}/."), keys, bases, compatible_base=base)
 
 
 VENDORS = {
@@ -68,6 +83,11 @@ VENDORS = {
             ("GOOGLE_GEMINI_BASE_URL", "GEMINI_BASE_URL", "GEMINI_API_BASE"),
             "v1beta",
         ),
+        _compatible("deepseek", "https://api.deepseek.com"),
+        _compatible("groq", "https://api.groq.com/openai/v1"),
+        _compatible("openrouter", "https://openrouter.ai/api/v1"),
+        _compatible("together_ai", "https://api.together.ai/v1", "TOGETHER_API_KEY"),
+        _compatible("xai", "https://api.x.ai/v1"),
     )
 }
 #: The vendors by the name of their wildcard endpoint.

@@ -22,13 +22,14 @@ from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.request_types import Answer, Call, Origin
 from meshnode.models.service import Models
 from meshnode.server.gateway.api_key import new_key
-from meshnode.server.gateway.app import PREFIX, ModelGateway, Offer
+from meshnode.server.gateway.app import ModelGateway, Offer
 from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.gateway.error_formats import Refused
 from meshnode.server.gateway.replay.failures import Remedy, diagnose
 from meshnode.server.gateway.replay.flights import Flight
 from meshnode.server.gateway.replay.journal import Journal
 from meshnode.server.gateway.replay.rows import RequestKey, RowCodec
+from meshnode.server.gateway.replay.vendor_routes import VendorRoutes
 from meshnode.server.http_server import HttpServer, listen
 
 log = structlog.get_logger("meshnode.jobs")
@@ -45,9 +46,10 @@ MAX_BROKEN_STREAMS = 2  # restarts for one request, after which the script gets 
 
 @dataclass
 class _Client:
-    """An HTTP request of the script. flight: the one that it waits for."""
+    """An HTTP request of the script. prefix: of its model's name in the mesh. flight: the one that it waits for."""
 
     caller: bytes
+    prefix: str
     flight: Flight | None = None
 
 
@@ -92,16 +94,17 @@ class _AttemptGateway:
         listener.listen()
         self._app = ModelGateway(self, GatewayKeys(key))
         self.server = HttpServer(self, listener)
-        self.environment = _environment(GatewayAddress.at(self.server.address, key))
+        self._routes = VendorRoutes(GatewayAddress.at(self.server.address, key), attempt.secrets, self._offered)
+        self.environment = self._routes.environment
 
     @property
     def waiting(self) -> str | None:
         """Why requests are being held, if they are."""
         for flight in self._flights:
             if flight.failure is not None:
-                return f"waiting out an outage: {self._codec._hide(str(flight.failure))}"
+                return f"waiting out an outage: {self._codec.hide(str(flight.failure))}"
         reasons = (reason for model in self._known_models for reason in self._waits(model))
-        return next((f"waiting: {self._codec._hide(reason)}" for reason in reasons), None) if self._flights else None
+        return next((f"waiting: {self._codec.hide(reason)}" for reason in reasons), None) if self._flights else None
 
     async def interrupted(self) -> MeshError:
         """Wait until the script must be stopped, and return why."""
@@ -129,10 +132,7 @@ class _AttemptGateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one HTTP request."""
-        # Clients disagree on whether Anthropic's base URL includes /v1.
-        if not scope["path"].startswith(PREFIX):
-            scope["path"] = PREFIX + scope["path"].lstrip("/")
-        client = _Client(dict(scope["headers"]).get(CALLER_HEADER, b""))
+        client = _Client(dict(scope["headers"]).get(CALLER_HEADER, b""), self._routes.rewrite(scope))
         _client.set(client)
         try:
             await self._app(scope, receive, send)
@@ -146,8 +146,8 @@ class _AttemptGateway:
 
     async def ask(self, call: Call) -> Answer:
         """Return the recorded response to a request, or else a new one."""
-        call = _with(call, origin=replace(self._origin, trace=call.origin.trace))
         client = _client.get()
+        call = _with(call, model=client.prefix + call.model, origin=replace(self._origin, trace=call.origin.trace))
         key = RequestKey.of(call, client.caller)
         if (index := await self._claim(key)) is not None:
             return await self._replay(call, index)
@@ -323,10 +323,3 @@ def _with(call: Call, **changes: Any) -> Call:
     changed = replace(call, **changes)
     vars(changed).update(vars(call))  # the parsed fields
     return changed
-
-
-def _environment(address: GatewayAddress) -> Mapping[str, str]:
-    variables = dict(address.environment)
-    for vendor, base in (("OPENAI", address.base), ("ANTHROPIC", address.base.removesuffix("/v1"))):
-        variables |= {f"{vendor}_BASE_URL": base, f"{vendor}_API_BASE": base, f"{vendor}_API_KEY": address.key}
-    return variables

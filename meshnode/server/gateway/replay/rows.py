@@ -54,7 +54,7 @@ class RequestKey(NamedTuple):
     def of(cls, call: Call, caller: bytes) -> RequestKey:
         """Return the key of a request. caller: its `x-meshnode-caller` header, or b""."""
         is_cached = caller.startswith(CACHED)
-        request = blake2b(f"{call.form} {is_cached} ".encode() + call.body, digest_size=24).digest()
+        request = blake2b(f"{call.form} {is_cached} {call.model!r} ".encode() + call.body, digest_size=24).digest()
         return cls(request, blake2b(caller, digest_size=8).digest(), is_cached)
 
     @property
@@ -82,14 +82,14 @@ class RowCodec:
         if response is not None:
             assert response.body is not None
             is_stream = call.stream and not response.body.lstrip().startswith(b"{")
-            text = self._hide(response.body.decode(errors="surrogateescape"))
-            output = "" if call.form == "embeddings" else self._hide(_output_of(response.body, is_stream))
+            text = self.hide(response.body.decode(errors="surrogateescape"))
+            output = "" if call.form == "embeddings" else self.hide(_output_of(response.body, is_stream))
             prediction = {"output": output, "events" if is_stream else "body": text}
             usage = response.usage or Usage()
             use.answered, use.prompt_tokens, use.completion_tokens = 1, usage.prompt, usage.completion
             use.priced, use.money = int(usage.money is not None), usage.money or 0
         if error is not None:
-            failure = TaskError(type(error).__name__, readable(self._hide(hide_in_text(str(error)))), code=error.code)
+            failure = TaskError(type(error).__name__, readable(self.hide(hide_in_text(str(error)))), code=error.code)
             use.failed = 1
         example, account = self._example(call), Account([use])
         row = Row(0, 0.0, prediction, failure, self._node, seconds, example=example, at=time.time(), account=account)
@@ -105,12 +105,13 @@ class RowCodec:
         return Answer(200, chunks=response.chunks, headers=response.headers) if "events" in prediction else response
 
     def _example(self, call: Call) -> bytes:
-        text = self._hide(call.body.decode(errors="replace"))
+        text = self.hide(call.body.decode(errors="replace"))
         with suppress(ValueError, RecursionError, MeshError):
             return pack(json.loads(text))
         return pack(text)
 
-    def _hide(self, text: str) -> str:
+    def hide(self, text: str) -> str:
+        """Replace the job's secrets by their names."""
         for secret, placeholder in self._placeholders.items():
             text = text.replace(secret, placeholder)
         return text

@@ -26,7 +26,7 @@ from meshnode.evaluation.stored_row import StoredRow, to_stored_row
 from meshnode.jobs.attempt import Attempt, AttemptGateway
 from meshnode.models.middleware.retry import ModelRetryPolicy
 from meshnode.server.gateway.replay import attempt_gateway
-from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chat_handler
+from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chat_handler, whole
 from tests.meshnode.nodes import Nodes
 
 RUN = "run-1"
@@ -42,12 +42,12 @@ async def sample(request: RecordedRequest, write: Write) -> None:
 class Job:
     """Opens the gateways of successive attempts."""
 
-    def __init__(self, node: meshnode.Node, server: Stub, store: LocalStore, folder: Path) -> None:
+    def __init__(self, node: meshnode.Node, server: Stub, proxy: Stub, store: LocalStore, folder: Path) -> None:
         self.node, self.server, self.store, self.folder = node, server, store, folder
-        self.number = 0
+        self.proxy, self.number = proxy, 0
 
     def attempt(self, **secrets: str) -> AbstractAsyncContextManager[AttemptGateway]:
-        self.number += 1
+        self.number, self.secrets = self.number + 1, secrets
         record = RunRecord(RUN, RunSpec("job", "tune.py", "", 0), (Copy("a", "a"),), "a", epoch=self.number)
         writer = CopyWriter(self.node.mesh, self.store, None, record)
         attempt = Attempt(
@@ -63,14 +63,18 @@ class Job:
         home = self.folder / f"home-{self.number}"
         home.mkdir()
         (home / "script.py").write_text(script)
-        environment = {**seeded(7), "HOME": str(home), "LITELLM_LOCAL_MODEL_COST_MAP": "True", **gateway.environment}
+        environment = {**seeded(7), "HOME": str(home), "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
+        # A client that ignored its base URL must not reach the real vendor.
+        environment["HTTPS_PROXY"] = self.proxy.base.removesuffix("/v1")
+        environment["LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS"] = "True"
+        environment |= {**self.secrets, **gateway.environment}
         return await asyncio.create_subprocess_exec(
             sys.executable, "script.py", *arguments, cwd=home, env=environment, stdout=asyncio.subprocess.PIPE
         )
 
-    async def output(self, script: str, *arguments: str) -> tuple[str, AttemptGateway]:
+    async def output(self, script: str, *arguments: str, **secrets: str) -> tuple[str, AttemptGateway]:
         """Run a script as one attempt."""
-        async with self.attempt() as gateway:
+        async with self.attempt(**secrets) as gateway:
             process = await self.python(gateway, script, *arguments)
             output, _ = await process.communicate()
         assert process.returncode == 0
@@ -97,9 +101,9 @@ async def job(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     store = LocalStore()
     store.url = f"sqlite:///{tmp_path / 'runs.db'}"
     await store.write(RUN, 0, Delta(Run(run_id=RUN, kind="job", program="tune.py", created=0), creates=True))
-    async with Stub(sample) as server:
+    async with Stub(sample) as server, Stub(whole(403, b"")) as proxy:
         model = {"base": server.base, "price_input": 1000, "price_output": 1000}
         node = await nodes.start("a", models={"small": model, "unpriced": {"base": server.base}})
         node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=1, outage_s=0.01, total_s=0.01)
-        yield Job(node, server, store, tmp_path)
+        yield Job(node, server, proxy, store, tmp_path)
     await store.close()
