@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from consensus.machines.ledger import Rules
 from meshnode.core.config.limits import check_tokens, read_limits
 from meshnode.core.config.validation import parse_section
-from meshnode.core.config.vendors import WILDCARDS
+from meshnode.core.config.vendors import WILDCARDS, provider_section
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
@@ -178,6 +178,11 @@ class ModelConfigSource(Protocol):
         ...
 
     @property
+    def providers(self) -> Sequence[str]:
+        """The vendors whose models are all offered, from `--provider`."""
+        ...
+
+    @property
     def limits(self) -> Mapping[str, Any]:
         """The node's `[limits.user.NAME]` and `[limits.program.NAME]` sections."""
         ...
@@ -202,6 +207,9 @@ def settings_of(config: ModelConfigSource) -> dict[str, ModelSettings]:
     if config.models_file is not None:
         given |= read_models(config.models_file)
     given |= {name: {"base": url} for name, url in config.model_urls.items()}
+    for vendor in config.providers:
+        if f"{vendor}/*" not in given:
+            given[f"{vendor}/*"] = provider_section(vendor, os.environ)
     return {name: checked(name, values) for name, values in given.items()}
 
 
@@ -274,7 +282,7 @@ def checked(name: str, values: Any) -> ModelSettings:
     if name in WILDCARDS:
         vendor = WILDCARDS[name]
         has_key = "key_file" in values or "key_env" in values
-        values = {"api": vendor.name, **({} if has_key else {"key_env": vendor.key_variables[0]}), **values}
+        values = {**vendor.defaults, **({} if has_key else {"key_env": vendor.key_variables[0]}), **values}
     if any(isinstance(values.get(field), list | tuple) for field in _LISTABLE):
         return _checked_pool(name, values)
     settings = parse_section(f"models.{name}", values, ModelSettings)

@@ -28,6 +28,7 @@ from meshnode.core.config.models import checked, read_models, urls_by_model
 from meshnode.core.config.parsing import normalize_setting
 from meshnode.core.config.sources import SourcedValue, find_file, read_environment, read_file, unknown_setting_message
 from meshnode.core.config.state_url import read_url
+from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import HIDDEN, hide_secrets
 from meshnode.errors import ConfigError
 
@@ -62,6 +63,7 @@ class Config(BaseSettings):
     models: the models that this node offers to the mesh, by name (`meshnode.core.config.models`).
     models_file: a TOML file with more models. `meshnode models reload` reads it again.
     model_urls: NAME=URL shorthand for OpenAI-compatible servers. A name may have several.
+    providers: vendors whose models are all offered, with the keys in their usual variables.
     discover_models: offer the models of servers found on their default ports on this host.
     limits: rate limits and budgets for users and programs (`meshnode.core.config.limits`).
     controllers: the mode and bounds of each controller (`meshnode.core.config.controllers`).
@@ -107,6 +109,7 @@ class Config(BaseSettings):
     models: dict[str, Any] = {}
     models_file: Path | None = None
     model_urls: Annotated[dict[str, str | tuple[str, ...]], NoDecode] = {}
+    providers: Annotated[tuple[str, ...], NoDecode] = ()
     limits: dict[str, Any] = {}
     discover_models: bool = False
     controllers: dict[str, Any] = {}
@@ -179,7 +182,7 @@ class Config(BaseSettings):
             raise ValueError("this setting does not take true or false")
         return normalize_setting(info.field_name or "", value)
 
-    @field_validator("seeds", "model_origins", "http_hosts", mode="before")
+    @field_validator("seeds", "providers", "model_origins", "http_hosts", mode="before")
     @classmethod
     def _split_list(cls, value: Any) -> Any:
         return tuple(part.strip() for part in value.split(",") if part.strip()) if isinstance(value, str) else value
@@ -212,6 +215,13 @@ class Config(BaseSettings):
             if one == "":
                 raise ValueError(f"{name} has no address; write {name}=http://HOST:PORT/v1")
             _with_value_error(checked, name, one if info.field_name == "models" else {"base": one})
+        return value
+
+    @field_validator("providers")
+    @classmethod
+    def _check_providers(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        if unknown := [name for name in value if name not in VENDORS]:
+            raise ValueError(f"{unknown[0]!r} is not a known vendor; choose from {', '.join(VENDORS)}")
         return value
 
     @field_validator("limits")

@@ -37,6 +37,7 @@ FLAGS = {
     "models_file": "models",
     "variables_url": "variables",
     "model_urls": "model",
+    "providers": "provider",
     "model_origins": "model-origin",
     "http_hosts": "http-host",
     "tls_cert_file": "tls-cert",

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.config.vendors import vendor_of
 from meshnode.errors import Closed, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, AttemptGateway, ReplayReport
 from meshnode.mesh import Mesh
@@ -273,7 +274,7 @@ class _AttemptGateway:
             outcome = await self._send(call, flight)
             if isinstance(outcome, Answer) and outcome.status < 400:
                 return outcome, None
-            is_known, is_own = call.model in self._known_models, self._is_own(call.model)
+            is_known, is_own = self._is_known(call.model, outcome), self._is_own(call.model)
             error, remedy = diagnose(outcome, is_known_model=is_known, is_own_key=is_own)
             if is_own and isinstance(outcome, Answer) and outcome.status in (401, 403):
                 outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
@@ -297,6 +298,14 @@ class _AttemptGateway:
         except MeshError as error:
             return error
         return response
+
+    def _is_known(self, model: str, failure: Answer | MeshError) -> bool:
+        """Return whether a model has been available to this job, or its vendor has been and is now gone."""
+        if isinstance(failure, MeshError) and (vendor := vendor_of(model)) is not None:
+            lost = self._known_models - {offer.model for _, offer in self._models.offers()}
+            if vendor.wildcard in lost or vendor in map(vendor_of, lost):
+                return True
+        return model in self._known_models
 
     def _is_own(self, model: str) -> bool:
         """Return whether the job's own provider key pays for a model."""

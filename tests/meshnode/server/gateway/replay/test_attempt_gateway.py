@@ -257,3 +257,21 @@ async def test_a_jobs_provider_key_serves_that_job_alone_under_its_budget(job: J
     assert rows[0].account.uses[0].money > 0
     assert (await spent_on(job.node.mesh, RUN)).calls == 2
     assert key not in repr(rows) + repr(registered_secrets())
+
+
+async def test_a_vendors_host_is_waited_for_even_before_a_models_first_request(job: Job, nodes, monkeypatch) -> None:
+    monkeypatch.setenv("OPENAI_API_KEY", "made-up-vendor-key")
+    monkeypatch.setenv("OPENAI_BASE_URL", job.server.base)
+
+    def is_offered() -> bool:
+        return any(offer.model == "openai/*" for _, offer in job.node.models.offers())
+
+    await nodes.start("b", role="client", providers=["openai"])
+    await until(is_offered)
+    async with job.attempt() as gateway:
+        await nodes.running.pop("b").stop()
+        await until(lambda: not is_offered())
+        request = asyncio.create_task(chat(gateway, model="gpt-4o"))
+        await until(lambda: gateway.waiting)
+        await nodes.start("c", role="client", providers=["openai"])
+        assert (await request).status_code == 200
