@@ -11,26 +11,38 @@ from __future__ import annotations
 import atexit
 import os
 import socket
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from meshnode.core.import_hooks import when_imported
 from meshnode.core.task_context import scored_run
-from meshnode.errors import ConfigError
+from meshnode.errors import ConfigError, MeshError
 from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, running_here, worker_gateway_address
+from meshnode.programs.adapters import is_worker_process
+
+if TYPE_CHECKING:
+    from meshnode.models.node_services import NodeServices
+    from meshnode.models.request_types import Origin
+    from meshnode.models.upstream_identity import Upstream
 
 PROVIDER = "mesh"
 PREFIX = f"{PROVIDER}/"
 #: The DSPy setting that holds the program and run inside a worker.
 SETTING = "_mesh_run"
-
+UPSTREAM_TTL_S = 2.0  # DSPy reads a model's capabilities several times for each request
 
 #: Placeholder for a node without a gateway.
 _NO_GATEWAY = GatewayAddress("http://127.0.0.1:0/v1", "")
 #: The meshes registered in this process. Requests go to the last one.
 _offered: list[GatewayAddress] = []
+#: For each of those gateways, by base URL: returns the services of its node.
+_services: dict[str, Callable[[], NodeServices | None]] = {}
+#: Upstreams by gateway and model, with the time until which they are used without asking again.
+_upstreams: dict[tuple[str, str], tuple[Upstream | None, float]] = {}
 #: The named runs that are open in this process. The last one pays for requests that belong to no other run.
 _named_runs: list[str] = []
 _HOST = "127.0.0.1"
@@ -76,7 +88,7 @@ def register_placeholder() -> None:
     when_imported("dspy", begin)
 
 
-def offer(reach: Callable[[], GatewayAddress]) -> Callable[[], None]:
+def offer(reach: Callable[[], GatewayAddress], services: Callable[[], NodeServices | None]) -> Callable[[], None]:
     """Register the mesh with DSPy as soon as DSPy is imported. Return a function that unregisters it.
 
     Requests go to the most recently registered mesh that is still open.
@@ -85,6 +97,7 @@ def offer(reach: Callable[[], GatewayAddress]) -> Callable[[], None]:
 
     def begin() -> None:
         mine.append(reach())
+        _services[mine[0].base] = services
         _offered.extend(mine)
         register(mine[0])
 
@@ -95,6 +108,8 @@ def offer(reach: Callable[[], GatewayAddress]) -> Callable[[], None]:
         if mine and any(one is mine[0] for one in _offered):
             was_active = _offered[-1] is mine[0]
             _offered[:] = [one for one in _offered if one is not mine[0]]
+            _services.pop(mine[0].base, None)
+            _upstreams.clear()
             if was_active:
                 register(_offered[-1] if _offered else _unconnected())
 
@@ -104,9 +119,43 @@ def offer(reach: Callable[[], GatewayAddress]) -> Callable[[], None]:
 def register_in_worker() -> None:
     """Register the provider in a worker process. If the node has no gateway, requests fail with an explanation."""
     if BASE_VARIABLE in os.environ:
-        offer(worker_gateway_address)
+        offer(worker_gateway_address, _worker_services)
     else:
         when_imported("dspy", lambda: register(_NO_GATEWAY))
+
+
+def _worker_services() -> NodeServices | None:
+    from meshnode.models.worker_client import worker_services
+
+    return worker_services()
+
+
+def metering_node() -> NodeServices | None:
+    """Return the node that meters a direct request made now: a worker's, or a client's while it pays for a run."""
+    if is_worker_process():
+        return _worker_services()
+    is_paying = named_run() or any(running_here.common())  # programs may also run on this process's threads
+    services = _services.get(_offered[-1].base) if _offered and is_paying else None
+    return None if services is None else services()
+
+
+def base_of(lm: Any) -> str:
+    """Return the base URL of the gateway that a mesh model was created for."""
+    bindings = getattr(lm, "_providers", ())
+    return next((one.definition.access.base_url for one in bindings if one.id == PROVIDER), "")
+
+
+def upstream_at(base: str, model: str) -> Upstream | None:
+    """Return the upstream of a model behind the gateway at `base`. During an outage, it is the last one known."""
+    known, until_s = _upstreams.get((base, model), (None, 0.0))
+    if time.monotonic() < until_s or base not in _services:
+        return known
+    if (node := _services[base]()) is None or not node.may_block():
+        return known
+    with suppress(MeshError):  # the request itself then reports the problem
+        known = node.submit(node.upstream(model)).result()
+    _upstreams[base, model] = known, time.monotonic() + UPSTREAM_TTL_S
+    return known
 
 
 @contextmanager
@@ -150,15 +199,15 @@ def register(reach: GatewayAddress) -> None:
     if reach.key:
         os.environ.update(reach.no_proxy_environment())
     access = AccessPolicy(provider=PROVIDER, base_url=reach.base)
-    key: Any = partial(_key_at, reach.base)  # DSPy calls it for each request
+    key: Any = partial(key_at, reach.base)  # DSPy calls it for each request
     register_provider(ProviderDefinition.chat(access, compat=compat, placeholder_key=key), replace=True)
 
 
-def _key_at(base: str) -> str:
-    """Return the API key of the gateway at `base`. Raises ConfigError if there is none."""
+def key_at(base: str, model: str = "") -> str:
+    """Return the API key of the gateway at `base`, optionally bound to a model. Raises ConfigError if there is none."""
     for reach in reversed(_offered):
         if reach.base == base:
-            return _key(reach)
+            return _key(reach, model)
     if base == _NO_GATEWAY.base:
         raise ConfigError(
             "mesh/… models need a node's HTTP port, but this program's node has none; leave out --app, "
@@ -169,17 +218,27 @@ def _key_at(base: str) -> str:
     raise ConfigError('mesh/… is a model of the mesh; connect to a mesh first: meshnode.connect("HOST:PORT")')
 
 
-def _key(reach: GatewayAddress) -> str:
-    """Return the API key, tagged with the running program for usage attribution.
+def _key(reach: GatewayAddress, model: str = "") -> str:
+    """Return the API key, tagged with the running program for usage attribution, and with a mesh model if given."""
+    origin = current_origin()
+    key = reach.key_for(user=origin.user, program=origin.program, run=origin.run, mark=origin.mark)
+    if model:
+        key += f"{'/' if key == reach.key else ''}/{quote(model, safe='')}"
+    return key
+
+
+def current_origin() -> Origin:
+    """Return the attribution of a request made in this context.
 
     DSPy propagates its settings to its threads. Outside a worker, the program is the outermost running user module.
     """
     import dspy
 
-    names = running_here.get() or dspy.settings.get(SETTING) or running_here.common()
-    program, run, mark, user = names
+    from meshnode.models.request_types import Origin
+
+    program, run, mark, user = running_here.get() or dspy.settings.get(SETTING) or running_here.common()
     program = program or _outermost(dspy.settings.get("caller_modules") or ())
-    return reach.key_for(user=user, program=program, run=run or named_run(), mark=mark)
+    return Origin(user=user, program=program, run=run or named_run(), mark=mark)
 
 
 def _outermost(modules: Sequence[Any]) -> str:

@@ -47,11 +47,11 @@ class BlockingModels:
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T | Awaitable[T]:
         future = self._submit(work)
-        return asyncio.wrap_future(future) if _in_a_loop() else _result(future)
+        return asyncio.wrap_future(future) if _in_a_loop() else wait_for(future)
 
     def _parts(self, parts: AsyncIterator[str]) -> Iterator[str]:
         try:
-            while (part := _result(self._submit(_next(parts)))) is not _END:
+            while (part := wait_for(self._submit(_next(parts)))) is not _END:
                 yield part
         finally:
             self._submit(_close(parts))
@@ -81,7 +81,7 @@ def _in_a_loop() -> bool:
     return True
 
 
-def _result(future: Future[T]) -> T:
+def wait_for(future: Future[T]) -> T:
     """Wait for the future, and cancel it if interrupted."""
     try:
         while True:

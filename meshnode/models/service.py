@@ -28,6 +28,7 @@ from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh
 from meshnode.models import discovery, python_api
 from meshnode.models.advertisements import GetOffers, NodeOffers, Offer, no_such_model, pack_offers, unpack_offers
+from meshnode.models.direct_requests import DirectRequests
 from meshnode.models.dispatch import ModelDispatcher
 from meshnode.models.endpoints import Endpoint
 from meshnode.models.limits.accounts import configured_rules
@@ -48,6 +49,7 @@ from meshnode.models.request_types import Answer, BackendMiddleware, Call, Origi
 from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.models.server_pool import ServerPool
 from meshnode.models.task_tracking import tracked
+from meshnode.models.upstream_identity import Upstream, UpstreamDirectory
 from meshnode.models.vendor_models import (
     MAX_OPENED,
     UNUSED_S,
@@ -117,6 +119,8 @@ class Models:
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
+        self.direct = DirectRequests(self.limits, self.spending)
+        self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
         mesh.serve(GetQuotaWaiters, lambda _, __: self.limits.waiting())
         mesh.serve(GetRetryWaiters, lambda _, __: self._dispatcher.waits.count() if "_dispatcher" in vars(self) else {})
@@ -152,13 +156,7 @@ class Models:
 
     async def _ask(self, call: Call) -> Answer:
         if not self._is_known(call.model):
-            with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
-                async with asyncio.timeout(FETCH_OFFERS_TIMEOUT_S):
-                    await self._offers_fetched.wait()
-            if not self._is_known(call.model):
-                await asyncio.gather(*map(self._fetch_new_offers, list(self._new_nodes)))
-            if not await self._is_available(call.model):
-                raise self._unknown(call.model)
+            await self._look_for(call.model)
         if call.origin.run in uncached_runs:
             call = msgspec.structs.replace(call, reuse=False)
         ask, mark = partial(self._dispatcher.ask, call), call.origin.mark
@@ -172,6 +170,22 @@ class Models:
             if isinstance(error, MeshTimeout):
                 raise
             raise MeshTimeout(f"the model {call.model!r} did not respond within {call.timeout_s:g} s") from None
+
+    async def _look_for(self, model: str) -> None:
+        """Wait for the offers of a model that is not known yet. Raises UnknownMethod."""
+        with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
+            async with asyncio.timeout(FETCH_OFFERS_TIMEOUT_S):
+                await self._offers_fetched.wait()
+        if not self._is_known(model):
+            await asyncio.gather(*map(self._fetch_new_offers, list(self._new_nodes)))
+        if not await self._is_available(model):
+            raise self._unknown(model)
+
+    async def upstream(self, model: str) -> Upstream | None:
+        """Return the upstream that all of a model's endpoints share, or None. Raises UnknownMethod or Unreachable."""
+        if not self._is_known(model):
+            await self._look_for(model)
+        return await self._upstreams.find(model)
 
     def _is_known(self, model: str) -> bool:
         return model in self._endpoints or bool(self._peers.of(model))
@@ -377,6 +391,7 @@ class Models:
         retiring = list(self._retiring)
         for task in retiring:
             task.cancel()
+        await self.direct.aclose()
         await asyncio.gather(*retiring, self.limits.abandoned.abort(), return_exceptions=True)
         for endpoint in self._endpoints.values():
             await endpoint.aclose()
@@ -506,7 +521,7 @@ class Models:
 
 def _count_task_cost(call: Call, _: BaseException | None, usage: Usage | None) -> None:
     if usage is not None and usage.money is not None:
-        task_costs.add(call.origin.mark, call.model, usage.money)
+        task_costs.add(call.origin.mark, MESH_MODEL_PREFIX + call.model, usage.money)
 
 
 def _gone(offer: Offer) -> Offer:

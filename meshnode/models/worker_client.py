@@ -22,7 +22,9 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.unix_socket import framed, read_frame
 from meshnode.errors import Closed, MeshError, Unreachable, error_of
 from meshnode.models.blocking_api import BlockingModels
+from meshnode.models.node_services import DirectRequest, NodeServices, Settle
 from meshnode.models.request_types import Answer, Call, Origin, Usage
+from meshnode.models.upstream_identity import Upstream
 from meshnode.models.worker_socket import (
     FRAME_BYTES,
     SOCKET_VARIABLE,
@@ -83,6 +85,35 @@ class _Connection:
             return (await self._waiting[number].get()).cached
         finally:
             del self._waiting[number]
+
+    async def admit(self, request: DirectRequest) -> Settle:
+        """Wait until the node admits a direct request."""
+        number = (await self._exchange(admit=request)).id
+
+        async def settle(used: Usage | None) -> None:
+            await self._exchange(settle=(number, used))
+
+        return settle
+
+    async def upstream(self, model: str) -> Upstream | None:
+        """Return the upstream of a mesh model."""
+        return (await self._exchange(upstream_of=model)).upstream
+
+    async def _exchange(self, **fields: Any) -> WorkerResponse:
+        """Send a request that has a single response, and re-raise any error it reports."""
+        writer = await self._connected()
+        number = next(self._numbers)
+        received = self._waiting[number] = asyncio.Queue()
+        writer.write(framed(encode(WorkerRequest(number, **fields))))
+        try:
+            response = await received.get()
+        except BaseException:
+            self._cancel(number)
+            raise
+        del self._waiting[number]
+        if response.code:
+            raise error_of(response.code, response.message, response.retry_after_s)
+        return response
 
     def _cancel(self, number: int) -> None:
         if self._waiting.pop(number, None) is not None and self._writer is not None:
@@ -158,6 +189,7 @@ class WorkerClient:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, name="meshnode models", daemon=True).start()
         self._connection = _Connection(path)
+        self.services = NodeServices(self.submit, self._connection.admit, self._connection.upstream)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedule a coroutine on the client's event loop."""
@@ -206,6 +238,12 @@ def client_for(path: str) -> WorkerClient:
     """Return this process's client for a worker socket. A forked child gets its own, since it inherits no threads."""
     with _client_lock:
         return _client(path, os.getpid())
+
+
+def worker_services() -> NodeServices | None:
+    """Return the services of this worker's node, or None outside a worker."""
+    path = os.environ.get(SOCKET_VARIABLE)
+    return None if path is None else client_for(path).services
 
 
 def models_of(origin: Origin, observer: TaskObserver | None = None) -> BlockingModels:

@@ -16,11 +16,14 @@ import msgspec
 from meshnode.core.host.unix_socket import UnixSocketServer, framed, read_frame
 from meshnode.errors import MeshError
 from meshnode.models.cache import KEY_BYTES, WAIT_VARIABLE
+from meshnode.models.node_services import DirectRequest, Settle
 from meshnode.models.remote_endpoints import ResponsePart, response_parts
-from meshnode.models.request_types import Backend, Call
+from meshnode.models.request_types import Backend, Call, Usage
+from meshnode.models.upstream_identity import Upstream
 
 if TYPE_CHECKING:
     from meshnode.models.cache.service import LmCache
+    from meshnode.models.service import Models
 
 #: Internal environment variable that passes the socket's path to worker processes.
 SOCKET_VARIABLE = "_MESHNODE_WORKER_SOCKET"
@@ -42,11 +45,17 @@ class CacheRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
-    """A model call or a cache request. With neither, it cancels the request that has this id."""
+    """One request: a model call, a cache request, or one of the `NodeServices`. With none, it cancels this id.
+
+    settle: the id of an admitted direct request, and its usage.
+    """
 
     id: int
     call: Call | None = None
     cache: CacheRequest | None = None
+    admit: DirectRequest | None = None
+    settle: tuple[int, Usage | None] | None = None
+    upstream_of: str | None = None
 
 
 class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
@@ -62,6 +71,7 @@ class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
     message: str = ""
     retry_after_s: float = 0.0
     cached: bytes | None = None
+    upstream: Upstream | None = None
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -69,10 +79,16 @@ _decode = msgspec.msgpack.Decoder(WorkerRequest).decode
 
 
 class WorkerSocket:
-    """Serves worker processes between `open` and `close`. cache: None if this node holds no cache shard."""
+    """Serves worker processes between `open` and `close`.
 
-    def __init__(self, backend: Backend, cache: LmCache | None, *, cache_timeout_s: float) -> None:
+    cache: None if this node holds no cache shard. models: provides the `NodeServices`.
+    """
+
+    def __init__(
+        self, backend: Backend, cache: LmCache | None, *, cache_timeout_s: float, models: Models | None = None
+    ) -> None:
         self._backend = backend
+        self._models = models
         self._cache = cache
         self._cache_timeout_s = cache_timeout_s
         self._server = UnixSocketServer(self._serve)
@@ -88,12 +104,13 @@ class WorkerSocket:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         in_flight: dict[int, asyncio.Task[None]] = {}
+        admitted: dict[int, Settle] = {}
         try:
             while True:
                 request = _decode(await read_frame(reader, FRAME_BYTES))
-                if request.id in in_flight:
+                if request.id in in_flight and request.id not in admitted:
                     in_flight[request.id].cancel()
-                elif (task := self._dispatch(request, writer)) is not None:
+                elif (task := self._dispatch(request, writer, admitted)) is not None:
                     in_flight[request.id] = task
                     task.add_done_callback(lambda _, key=request.id: in_flight.pop(key, None))  # type: ignore[misc]
         finally:
@@ -101,9 +118,16 @@ class WorkerSocket:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*(settle(Usage(estimated=True)) for settle in admitted.values()))
 
-    def _dispatch(self, request: WorkerRequest, writer: asyncio.StreamWriter) -> asyncio.Task[None] | None:
+    def _dispatch(
+        self, request: WorkerRequest, writer: asyncio.StreamWriter, admitted: dict[int, Settle]
+    ) -> asyncio.Task[None] | None:
         """Handle a request, and return the task that will respond if it needs a response."""
+        if request.id in admitted:  # cancelled before the worker learned of its admission
+            request = WorkerRequest(request.id, settle=(request.id, None))
+        if request.admit or request.settle or request.upstream_of is not None:
+            return asyncio.create_task(self._serve_node_request(request, writer, admitted))
         if request.call is not None:
             return asyncio.create_task(self._call_model(request.id, request.call, writer))
         if request.cache is None or self._cache is None:
@@ -115,6 +139,23 @@ class WorkerSocket:
         if request.cache.value:
             self._cache.put(request.cache.key, request.cache.value)
         return None
+
+    async def _serve_node_request(
+        self, request: WorkerRequest, writer: asyncio.StreamWriter, admitted: dict[int, Settle]
+    ) -> None:
+        assert self._models is not None, "only a node with models may start workers that use them"
+        response = WorkerResponse(request.id)
+        try:
+            if request.admit is not None:
+                admitted[request.id] = await self._models.direct.admit(request.admit)
+            elif request.upstream_of is not None:
+                response = WorkerResponse(request.id, upstream=await self._models.upstream(request.upstream_of))
+            elif request.settle is not None and (settle := admitted.pop(request.settle[0], None)) is not None:
+                await settle(request.settle[1])
+        except MeshError as error:
+            response = WorkerResponse(request.id, None, "", error.code, str(error), error.retry_after_s)
+        if not writer.is_closing():
+            writer.write(framed(encode(response)))
 
     async def _call_model(self, request_id: int, call: Call, writer: asyncio.StreamWriter) -> None:
         last = WorkerResponse(request_id)

@@ -261,7 +261,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         """Open the worker socket, and return the environment variables that workers need to connect."""
         if self.app is None and cache is None:
             return {}
-        server = WorkerSocket(models.ask, cache, cache_timeout_s=self.config.lm_cache_timeout_s)
+        server = WorkerSocket(models.ask, cache, cache_timeout_s=self.config.lm_cache_timeout_s, models=models)
         self.stack.push_async_callback(server.close)
         await server.open()
         return server.environment

@@ -30,6 +30,7 @@ from meshnode.jobs.blocking_api import BlockingJobs
 from meshnode.mesh import Member
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
+from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
 from meshnode.optimisation.options import OptimizeOptions
@@ -90,7 +91,7 @@ class BlockingMesh:
         except BaseException:
             self._stop_loop()
             raise
-        self._stop_offering = offer(self._start_private_gateway)
+        self._stop_offering = offer(self._start_private_gateway, self._services)
 
     @property
     def me(self) -> Member:
@@ -359,6 +360,15 @@ class BlockingMesh:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+    def _services(self) -> NodeServices | None:
+        """Return the node's services for DSPy's model clients, or None in a forked child, which has no node."""
+        if os.getpid() != self._pid:
+            return None
+        models = self._node.models
+        return NodeServices(
+            self._submit, models.direct.admit, models.upstream, lambda: threading.current_thread() is not self._thread
+        )
 
     def _start_private_gateway(self) -> GatewayAddress:
         """Start a private model gateway for this process. Never blocks, so it is safe on the node's loop.

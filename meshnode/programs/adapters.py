@@ -54,6 +54,11 @@ def wrap_metric(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
     return metric
 
 
+def is_worker_process() -> bool:
+    """Return whether this process is a worker, as opposed to one that runs programs on its own threads."""
+    return _in_worker
+
+
 def run_worker_start_hooks() -> None:
     """Mark this process as a worker and run the hooks of the adapters registered so far."""
     global _in_worker

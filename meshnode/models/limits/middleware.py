@@ -54,9 +54,14 @@ def with_limits(
     limits: LimitService,
     spending: SpendRecords,
     throttle: Throttle | None = None,
+    *,
+    requires_price: bool = True,
 ) -> Backend:
-    """Wrap a backend to enforce the mesh's limits and record spending. throttle: the endpoint's concurrency limit."""
-    return _LimitedBackend(backend, name, settings, limits, spending, throttle).answer
+    """Wrap a backend to enforce the mesh's limits and record spending.
+
+    throttle: the endpoint's concurrency limit. requires_price: reject a request under a budget if its price is unknown.
+    """
+    return _LimitedBackend(backend, name, settings, limits, spending, throttle, requires_price).answer
 
 
 class _Admission(msgspec.Struct):
@@ -80,7 +85,9 @@ class _LimitedBackend:
         limits: LimitService,
         spending: SpendRecords,
         throttle: Throttle | None,
+        requires_price: bool,
     ) -> None:
+        self._requires_price = requires_price
         self._throttle = throttle
         self._backend = backend
         self._name = name
@@ -135,6 +142,7 @@ class _LimitedBackend:
         profile = profile_of(call)
         tokens, least = self._estimator.rate_tokens(clock(), profile)
         admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
+        admission.charge.run = call.origin.run
         budgets, flow = [one for one in limited if one[1].money], flow_of(call)
         self._limits.check_size(admission.charge)
         try:
@@ -171,7 +179,7 @@ class _LimitedBackend:
 
         If the request's cost has no known bound and an account has no free slot for it, return that account instead.
         """
-        if not budgets:
+        if not budgets or (self._price is None and not self._requires_price):
             return None
         reservations, profile = self._reservations, admission.profile
         if reservations is None:

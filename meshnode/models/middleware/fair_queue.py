@@ -37,7 +37,7 @@ class Flow(NamedTuple):
 def flow_of(call: Call) -> Flow:
     """Return a request's flow."""
     origin = call.origin
-    return Flow(origin.user, origin.run, origin.program, origin.node, call.stream)
+    return Flow(origin.user.lower(), origin.run, origin.program, origin.node, call.stream)
 
 
 class FairQueue(Generic[T]):

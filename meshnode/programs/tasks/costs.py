@@ -19,9 +19,9 @@ class TaskCosts:
     def __init__(self) -> None:
         self._tasks: dict[str, dict[str, tuple[int, int]]] = {}
 
-    def add(self, mark: str, model: str, money: int) -> None:
-        """Record one response. money: in nanodollars."""
-        models, name = self._tasks.setdefault(mark, {}), MESH_MODEL_PREFIX + model
+    def add(self, mark: str, name: str, money: int) -> None:
+        """Record one response. name: the model as DSPy names it. money: in nanodollars."""
+        models = self._tasks.setdefault(mark, {})
         if name in models or len(models) < MAX_MODELS:
             count, total = models.get(name, (0, 0))
             models[name] = count + 1, total + money

@@ -154,7 +154,7 @@ class ModelGateway:
             admission = self._limiter.admit()
             try:
                 body = await receive_body(scope, receive, admission, MAX_BODY)
-                call = _call(form, body, headers, holder.origin)
+                call = _call(form, body, headers, holder.origin, holder.model)
                 holder.require_model(call.model, call.fields)
                 await writer.relay(await self._models.ask(call), call, client_of(scope))
             finally:
@@ -272,7 +272,7 @@ def _endpoint_header(endpoint: str) -> tuple[bytes, bytes]:
     return b"x-meshnode-endpoint", quote(endpoint, safe="/:@ ").encode()  # node names may contain any character
 
 
-def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origin) -> Call:
+def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origin, model: str = "") -> Call:
     if headers.get(b"content-encoding", b"identity").lower() != b"identity":
         raise InvalidInput("compressed bodies are not supported; send the body uncompressed")
     try:
@@ -287,6 +287,6 @@ def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origi
         origin = msgspec.structs.replace(origin, trace=trace[:128].decode("latin-1"))
     stream = bool(routing.stream) and form not in INPUT_ONLY
     cache_control = headers.get(b"cache-control", b"").decode("latin-1")
-    call = Call(routing.model, form, body, stream, passed_on, origin, cache_control=cache_control)
+    call = Call(model or routing.model, form, body, stream, passed_on, origin, cache_control=cache_control)
     vars(call)["fields"] = fields  # fills the cached property
     return call

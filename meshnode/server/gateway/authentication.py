@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from typing import NamedTuple
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 from starlette.types import Scope
 
@@ -38,10 +38,14 @@ class CredentialError(Refused):
 
 
 class KeyHolder(NamedTuple):
-    """An authenticated client. `personal` is None for the shared key and the internal key."""
+    """An authenticated client. `personal` is None for the shared key and the internal key.
+
+    model: the mesh model that serves its requests, whichever their bodies name; only with the internal key.
+    """
 
     origin: Origin
     personal: ApiKey | None = None
+    model: str = ""
 
     @property
     def actor(self) -> str:
@@ -137,7 +141,8 @@ class GatewayKeys:
                 if rest in (b"", b"/"):
                     return _UNATTRIBUTED
                 if rest.startswith(b"/"):
-                    return KeyHolder(_parse_suffix(rest[1:]))
+                    suffix, _, model = rest[1:].partition(b"/") if key is self._internal else (rest[1:], b"", b"")
+                    return KeyHolder(_parse_suffix(suffix), model=unquote(model))
         if not value.startswith(_PERSONAL_PREFIX):
             return None
         secret, _, suffix = value.partition(b"/")

@@ -1,0 +1,125 @@
+"""Meters model requests that a program sends itself, with its own endpoint and key.
+
+The program's process asks its node before each request, and reports the usage afterwards. In between, the request is
+in flight in the same middleware as the gateway's, so limits, budgets and spend records treat both alike.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+
+from meshnode.core.config.models import ModelSettings
+from meshnode.errors import BudgetUsedUp, InvalidInput, NoLeader
+from meshnode.models.limits.accounts import accounts_of
+from meshnode.models.limits.middleware import with_limits
+from meshnode.models.limits.price_list import find_listed
+from meshnode.models.limits.service import LimitService
+from meshnode.models.limits.spend_records import SpendRecords
+from meshnode.models.node_services import DirectRequest, Settle
+from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.task_tracking import tracked
+from meshnode.models.upstream_errors import error_of
+from meshnode.programs.tasks.abandoned import abandoned_runs
+from meshnode.programs.tasks.costs import task_costs
+
+MAX_MODELS = 256
+
+
+class _InFlight:
+    """The two events of a direct request."""
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.admitted: asyncio.Future[None] = loop.create_future()
+        self.ended: asyncio.Future[Usage | None] = loop.create_future()
+
+
+_in_flight: ContextVar[_InFlight] = ContextVar("direct request")
+
+
+async def _await_caller(_: Call) -> Answer:
+    """Stand in for the provider: let the caller send its request, and respond with the usage that it reports."""
+    request = _in_flight.get()
+    request.admitted.set_result(None)
+    usage = await request.ended
+    return Answer(400, b"") if usage is None else Answer(200, b"", usage=usage)
+
+
+class DirectRequests:
+    """A node's accounting of direct requests."""
+
+    def __init__(self, limits: LimitService, spending: SpendRecords) -> None:
+        self._limits = limits
+        self._spending = spending
+        self._backends: dict[tuple[str, str | None], Backend] = {}
+        self._tasks: set[asyncio.Task[Answer]] = set()
+
+    async def admit(self, request: DirectRequest) -> Settle:
+        """Wait until the request's limits have room. The caller must then settle it.
+
+        Raises BudgetUsedUp, InvalidInput, NoLeader or Overloaded.
+        """
+        call, backend, state = request.call, await self._backend_for(request), _InFlight()
+        task = asyncio.create_task(self._tracked(backend, call, state))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+        async def wait() -> None:
+            events: list[asyncio.Future[None] | asyncio.Task[Answer]] = [task, state.admitted]
+            await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+
+        async def settle(usage: Usage | None) -> None:
+            if not state.ended.done():
+                state.ended.set_result(usage)
+            await asyncio.wait([task])
+
+        try:
+            await abandoned_runs.guard(call.origin.mark, wait) if call.origin.mark else await wait()
+        except BaseException:
+            state.ended.set_result(None)
+            if not state.admitted.done():
+                task.cancel()
+            raise
+        if not state.admitted.done():
+            refusal = error_of(task.result().body or b"")
+            raise (BudgetUsedUp if refusal.get("reason") == BudgetUsedUp.code else InvalidInput)(refusal["message"])
+        return settle
+
+    async def aclose(self) -> None:
+        """Give up on the requests in flight."""
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _tracked(self, backend: Backend, call: Call, state: _InFlight) -> Answer:
+        return await tracked(call, self._meter(backend, call, state))
+
+    async def _meter(self, backend: Backend, call: Call, state: _InFlight) -> Answer:
+        _in_flight.set(state)
+        try:
+            answer = await backend(call)
+        except NoLeader:
+            if self._limits.may_limit(accounts_of(call)):
+                raise
+            # A program with a model of its own must not depend on a leader, unless it is known to have a limit.
+            answer = await _await_caller(call)
+            if answer.usage is not None:
+                self._spending.record(call.model, call.origin, answer.usage, None)
+        if call.origin.mark and answer.usage is not None and answer.usage.money is not None:
+            task_costs.add(call.origin.mark, call.model, answer.usage.money)
+        return answer
+
+    async def _backend_for(self, request: DirectRequest) -> Backend:
+        key = name, base = request.call.model, request.base
+        if key not in self._backends:
+            await asyncio.to_thread(find_listed, name, base)  # loading the price list would stall the loop
+        if key not in self._backends:
+            if len(self._backends) >= MAX_MODELS:
+                del self._backends[next(iter(self._backends))]
+            settings = ModelSettings(base=base, api="anthropic" if name.startswith("anthropic/") else "openai")
+            self._backends[key] = with_limits(
+                _await_caller, name, settings, self._limits, self._spending, requires_price=False
+            )
+        return self._backends[key]
