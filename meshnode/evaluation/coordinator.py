@@ -49,6 +49,7 @@ from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import NAME
+from meshnode.evaluation.wind_down import on_wind_down
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT
@@ -219,7 +220,8 @@ class Evaluation:
             await self._task_context.ready()
             self._nodes.open()
             waits = report_wait_reasons(self._mesh, lambda: self._rows.done, self._contention_reason, self._wait_for)
-            for helper in (self._read(), self._tick_loop(), self._nodes.follow(), waits, self._poll_spend()):
+            stop = on_wind_down(self._settings.run_id, self._end_soon)
+            for helper in (stop, self._read(), self._tick_loop(), self._nodes.follow(), waits, self._poll_spend()):
                 helpers.append(self._loop.create_task(helper))
                 helpers[-1].add_done_callback(self._helper_ended)
             await self._done
@@ -407,13 +409,25 @@ class Evaluation:
         pending.node_errors[self._nodes.names[send.node]] = f"{reply.error.type}: {reply.error.message}"
         return HostFailure(pause_s=pause)
 
-    async def _end_with(self, spent: BudgetUsedUp) -> None:
-        """Wait for in-flight rows, which are already paid for, then abort with the budget error."""
+    def _end_soon(self, error: BudgetUsedUp | None = None) -> asyncio.Task[None]:
+        """Start no more rows, and abort with the error, if any, once those in flight are stored: they are paid for."""
+        if self._ending is None:
+            self._plan.stop()
+            self._ending = self._loop.create_task(self._end_with(error))
+        return self._ending
+
+    async def _end_with(self, error: BudgetUsedUp | None) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_ROWS_S):
-                while self._plan.in_flight or self._scorer.measuring:  # noqa: ASYNC110 - no event to await
+                while self._has_rows_in_flight():  # noqa: ASYNC110 - no event to await
                     await asyncio.sleep(self._settings.limits.tick_s)
-        self._abort(spent)
+        self._report()
+        if error is not None:
+            self._abort(error)
+
+    def _has_rows_in_flight(self) -> bool:
+        is_writing = self._rows.done + len(self._pending) < self._admitted
+        return bool(self._plan.in_flight or self._scorer.measuring or is_writing)
 
     def count(self, index: int, node: str) -> None:
         """Accept and score the reply that `judge` stored for this call."""
@@ -483,9 +497,7 @@ class Evaluation:
         if (spent := budget_error_of(row.error)) is not None:
             if row.index != PROBE:
                 self._pending[row.index].hold(row)
-            if self._ending is None:  # all later examples would fail too
-                self._plan.stop()
-                self._ending = self._loop.create_task(self._end_with(spent))
+            self._end_soon(spent)  # all later examples would fail too
         elif self._outages.is_final(row):
             self._store(row, self._written)
 

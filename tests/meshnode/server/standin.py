@@ -96,6 +96,7 @@ class StandIn:
     def __init__(self) -> None:
         self.models = NoModels()
         self.ecosystems = NoEcosystems()
+        self.detached = SimpleNamespace(ownership=SimpleNamespace(progress={}))
         self.serving = True
         self.standing: Literal["joining", "serving", "leaving"] = "serving"
         self.failure: Exception | None = None
