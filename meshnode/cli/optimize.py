@@ -157,6 +157,8 @@ def optimize(
     with found.in_use(), _bar(program, settings["budget"]) as show:
         result = _work(program, found.examples, settings, config, show)
     report(result.to_json(), out, as_json=as_json)
+    if all(trial.failed == trial.examples for trial in result.trials):
+        raise MeshError(f"no example succeeded with any candidate: {result.trials[0].error}")
 
 
 def _work(

@@ -292,7 +292,7 @@ class OutageDetector:
             if (yield from self._wait_out(transient[-1].error, None, limit_s)):
                 return
         assert self._last_error is not None
-        if self._gives_up and (self._waits or self._backlog or not self._is_drained):
+        if self._gives_up and (transient or self._backlog or not self._is_drained):
             self._actions.append(GiveUp(self._last_error))
             while True:
                 yield

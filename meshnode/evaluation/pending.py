@@ -60,8 +60,8 @@ class PendingExample:
         """Keep the prediction of a stored row whose metric failed."""
         if stored.prediction is not None:
             observed = Observed(stored.facts or (), stored.truncated)
-            packed = pack(stored.prediction)
-            self.kept = TaskReply(packed, seconds=stored.seconds, account=stored.account, observed=observed)
+            account = Account(list(stored.uses)) if stored.uses else None
+            self.kept = TaskReply(pack(stored.prediction), seconds=stored.seconds, account=account, observed=observed)
             self.prediction, self.is_restored = stored.prediction, True
 
     def discard_prediction(self) -> None:

@@ -68,6 +68,12 @@ class History:
         """Record a finished trial. `done` lists all finished trials, including this one."""
         await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._add, trial, list(done)))
 
+    async def replace(self, trial: Trial, done: Sequence[Trial]) -> None:
+        """Record a new result for a finished trial, and checkpoint it."""
+        self._recorded.discard(trial.number)
+        self._checkpointed = -self._every
+        await self.add(trial, done)
+
     async def end(self, state: State, done: Sequence[Trial], mixed: Sequence[str] = ()) -> None:
         """Checkpoint the finished trials and record the run's final state."""
         await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._end, state, list(done), mixed))

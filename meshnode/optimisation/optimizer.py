@@ -134,6 +134,19 @@ class Optimizer:
             candidates = list(strategy.propose())[: self._plan.max_trials - len(self.done)]
         if self._plan.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success()
+            await self._repeat_early_failures()
+
+    async def _repeat_early_failures(self) -> None:
+        """Try again the trials that failed entirely before any success, when no probe could reveal an outage."""
+        for trial in sorted(self.done, key=lambda one: one.number):
+            if trial.failed < trial.examples:
+                return
+            # A task of its own, like every trial, because it sets a context variable.
+            again = await asyncio.create_task(self._evaluate(trial.number, trial.candidate, 0, is_retry=True))
+            if again is not None and again.failed < trial.failed:
+                self.done[self.done.index(trial)] = again
+                if self._history is not None:
+                    await self._history.replace(again, self.done)
 
     def result(self) -> OptimisationResult:
         """Return the result so far. Requires the base trial to have finished."""
@@ -196,10 +209,11 @@ class Optimizer:
         if trial.is_scored:
             self._scores.setdefault(key, trial)
         self.done.append(trial)
+        is_due = len(self.done) == HOPELESS_TRIALS
         if self._history is not None:
             await self._history.add(trial, self.done)
         self._report()
-        if len(self.done) == HOPELESS_TRIALS and not self._space.variables:  # a variable may select a model that works
+        if is_due and not self._space.variables:  # a variable may select a model that works
             self._require_success()
         return trial
 
@@ -211,7 +225,7 @@ class Optimizer:
             )
         return known
 
-    async def _evaluate(self, number: int, candidate: Candidate, lane: int) -> Trial | None:
+    async def _evaluate(self, number: int, candidate: Candidate, lane: int, *, is_retry: bool = False) -> Trial | None:
         if self._budget_error is not None:
             return None
         plan = self._plan
@@ -224,7 +238,8 @@ class Optimizer:
             tags=plan.tags,
             task_timeout_s=plan.task_timeout_s,
             retry_timeouts=False,
-            retry_failed=callable(plan.metric),  # on resume, repeat the rows whose judge ran out of budget
+            # Earlier releases stored the rows whose judge in this process ran out of budget as failed.
+            retry_failed=is_retry or callable(plan.metric),
             wait_out_outages=plan.wait_out_outages,
             keep_results=bool(candidate.collect),
             run_id=self._run_id,

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 import meshnode
+import meshnode.runs
 from meshnode.errors import AppError, BudgetUsedUp, MeshError
 from meshnode.evaluation import outages
 from meshnode.evaluation.scheduler import executor, node_tracker, row_limit
@@ -153,6 +154,21 @@ async def test_optimisation_scores_no_candidate_during_an_outage(nodes, app, ser
     assert {trial.score for trial in trials} == {100}
 
 
+async def test_trials_that_failed_before_any_success_are_tried_again(nodes, app):
+    def starts_late(inputs, state=None):
+        world.calls["late"] += 1
+        if world.calls["late"] <= 4:
+            raise SearchDown("not yet")
+        return {"answer": "yes"}
+
+    app.program("late")(lambda: starts_late)
+    node = await nodes.start("a", app=app, workers=1)
+    run = await node.detached.optimize("late", ROWS[:4], instructions=["x"], max_demos=0, max_trials=2)
+    assert (await run.wait()).base_score == 100
+    with meshnode.runs.load(run.id) as stored:
+        assert [trial.score for trial in stored.trials()] == [100, 100]
+
+
 async def test_state_that_cannot_be_built_fails_only_its_trial(nodes, app):
     class Picky:
         def load_state(self, state):
@@ -208,7 +224,8 @@ async def test_hung_server_is_an_outage_although_the_probe_is_cached(nodes):
 
     async with Stub(hangs_from_ten) as stub:
         node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
-        run = start_waiting(node, "asks", task_timeout_s=1)
+        await node.evaluate("asks", ROWS[:1])  # the worker's first request imports the client
+        run = start_waiting(node, "asks", task_timeout_s=2)
         await until(is_waiting)
         assert "the model 'm' did not respond" in world.progress[-1].waiting
         world.calls["recovered"] = 1
@@ -221,7 +238,6 @@ async def test_waiting_for_a_slot_is_not_the_programs_time(nodes, monkeypatch, i
         await asyncio.sleep(0.25)
         await YES(request, write)
 
-    monkeypatch.setattr(executor, "REPLY_GRACE_S", -1.0)  # the last example takes longer than the coordinator allows
     async with Stub(slowly) as stub:
         offered = models(stub, parallel=1)
         if is_remote:
@@ -229,8 +245,11 @@ async def test_waiting_for_a_slot_is_not_the_programs_time(nodes, monkeypatch, i
         node = await nodes.start(
             "a", app=load_app(ASKS), workers=1, worker_threads=16, models={} if is_remote else offered
         )
-        result = await node.evaluate("asks", ROWS[:16], task_timeout_s=2)
-        assert (result.score, result.retries, len(stub.asked)) == (100, 0, 16)
+        await node.evaluate("asks", ROWS[-1:])  # the worker's first request imports the client
+        stub.asked.clear()
+        monkeypatch.setattr(executor, "REPLY_GRACE_S", -1.0)  # the last example takes longer than a call is allowed
+        result = await node.evaluate("asks", [*ROWS[:14], ROWS[13], ROWS[13]], task_timeout_s=2)
+        assert (result.score, result.retries, len(stub.asked)) == (100, 0, 14), "the last three share one request"
 
 
 async def test_rows_start_as_the_rate_limit_can_serve_them(nodes):

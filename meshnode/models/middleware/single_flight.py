@@ -26,6 +26,7 @@ from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.stream_fanout import Fanout, SharedCost
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.response_status import is_complete_body, stream_status
+from meshnode.programs.tasks.model_requests import following
 
 FROM_CACHE = "x-meshnode-cache"
 
@@ -123,10 +124,11 @@ async def _look_up(cache: Cache, key: bytes, max_age_s: float) -> Answer | None:
 class _Flight:
     """An in-flight request and its waiter count. The last waiter to leave cancels it."""
 
-    __slots__ = ("cost", "task", "waiting")
+    __slots__ = ("cost", "mark", "task", "waiting")
 
-    def __init__(self, task: asyncio.Task[Answer | Fanout]) -> None:
+    def __init__(self, task: asyncio.Task[Answer | Fanout], mark: str) -> None:
         self.task = task
+        self.mark = mark  # of the task that sent it
         self.waiting = 0
         self.cost = SharedCost()
 
@@ -193,11 +195,12 @@ def with_sharing(
         flight = flights.get(key)
         if flight is None:
             task = asyncio.get_running_loop().create_task(fetch(call, cache_key, key))
-            flight = flights[key] = _Flight(task)
+            flight = flights[key] = _Flight(task, call.origin.mark)
             task.add_done_callback(partial(on_response, key))
         flight.waiting += 1
         try:
-            shared = await asyncio.shield(flight.task)
+            with following(flight.mark, call.origin.mark):
+                shared = await asyncio.shield(flight.task)
         except asyncio.CancelledError:
             if flight.waiting == 1:
                 flights.pop(key, None)  # later callers start a new request

@@ -43,15 +43,19 @@ class OpenRequest:
 
 
 class TaskRequests:
-    """The model requests of one task. `extend` is called with each amount to add to its timeout."""
+    """The model requests of one task. `extend` is called with each amount to add to its timeout.
 
-    __slots__ = ("_counted_until", "_extend", "_open", "_refused_at", "refusal", "waited_s")
+    followers: the tasks that wait for the response to one of its requests.
+    """
+
+    __slots__ = ("_counted_until", "_extend", "_open", "_refused_at", "followers", "refusal", "waited_s")
 
     def __init__(self, extend: WaitListener) -> None:
         self._extend = extend
         self._open: set[OpenRequest] = set()
         self._counted_until = time.monotonic()
         self._refused_at = 0.0
+        self.followers: list[TaskRequests] = []
         self.refusal: Refusal | None = None
         self.waited_s = 0.0
 
@@ -71,6 +75,10 @@ class TaskRequests:
 
     def add_wait(self, seconds: float) -> None:
         """Stop the task's clock for a wait that has just passed. Concurrent waits count once."""
+        for task in (self, *self.followers):
+            task._stop_clock(seconds)
+
+    def _stop_clock(self, seconds: float) -> None:
         now = task_requests.last_wait_at = time.monotonic()
         began = max(self._counted_until, now - seconds - 2 * REPORT_EVERY_S)  # a peer's report arrives late
         seconds = min(seconds, now - began, MAX_WAIT_S - self.waited_s)
@@ -117,6 +125,20 @@ class _Registry:
 
 
 task_requests = _Registry()
+
+
+@contextmanager
+def following(leader_mark: str, mark: str) -> Iterator[None]:
+    """Stop a task's clock whenever that of another stops, whose identical request it has joined."""
+    leader, task = task_requests.local.get(leader_mark), task_requests.local.get(mark)
+    if leader is None or task is None or leader is task:
+        yield
+        return
+    leader.followers.append(task)
+    try:
+        yield
+    finally:
+        leader.followers.remove(task)
 
 
 @contextmanager
