@@ -16,6 +16,7 @@ from meshnode.cli.http_client import NodeTarget, post_lines
 from meshnode.cli.job_output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.options import budget_option, json_option, node_option, pairs_of, seconds_of
 from meshnode.cli.output import print_status
+from meshnode.cli.run_control import attached_run
 from meshnode.cli.temporary_node import client_options, connect_node, seed_options
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 
@@ -69,7 +70,7 @@ def submit(
     `meshnode submit -- inspect eval task.py`.
     """
     from meshnode.cli.app import local_secrets
-    from meshnode.evaluation.journal import user_at_host
+    from meshnode.evaluation.run_writer import user_at_host
     from meshnode.jobs.request import package
 
     timeout = given.pop("timeout")
@@ -113,6 +114,9 @@ def submit(
 @seed_options
 def logs(run: str, follow: bool, node: NodeTarget) -> None:
     """Print a job's output."""
+    if (attached := attached_run(run, node)) is not None:
+        print_local_log(attached)
+        return
     try:
         follow_log(run, node, follow=follow)
     except (InvalidInput, Unreachable) as error:

@@ -19,7 +19,7 @@ from meshnode.cli.job_output import wait_for_job
 from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table
 from meshnode.cli.temporary_node import seed_options
-from meshnode.errors import MeshError, error_of
+from meshnode.errors import InvalidInput, MeshError, error_of
 
 RECONNECT_S = 60.0
 RETRY_S = 1.0
@@ -32,7 +32,9 @@ RETRY_S = 1.0
 @json_option
 def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
     """Show the progress of one detached run, or of all."""
-    if run is not None:
+    if run is not None and (attached := attached_run(run, node)) is not None:
+        _print_attached(get(node, f"/data/runs/{attached}/records"), as_json=as_json)
+    elif run is not None:
         print_run_status(get(node, _path(run)), as_json=as_json)
     elif as_json:
         print_json(get(node, "/detached-runs"))
@@ -83,7 +85,7 @@ def wait(
     from meshnode.cli.run_rows import print_warnings
     from meshnode.evaluation.options import NO_METRIC
 
-    found = get(node, _path(run))
+    found = get(node, _detached_path(run, node))
     if found["kind"] == "job":
         if junit is not None or fail_under is not None:
             raise click.BadParameter("does not apply to a job", param_hint="--junit" if junit else "--fail-under")
@@ -116,7 +118,7 @@ def wait(
 @json_option
 def cancel(run: str, node: NodeTarget, as_json: bool) -> None:
     """End a detached run, keeping its finished rows."""
-    print_run_status(post(node, f"{_path(run)}/cancel"), as_json=as_json)
+    print_run_status(post(node, f"{_detached_path(run, node)}/cancel"), as_json=as_json)
 
 
 @click.command()
@@ -126,7 +128,7 @@ def cancel(run: str, node: NodeTarget, as_json: bool) -> None:
 @json_option
 def pause(run: str, node: NodeTarget, as_json: bool) -> None:
     """Stop a detached run until it is resumed."""
-    print_run_status(post(node, f"{_path(run)}/pause"), as_json=as_json)
+    print_run_status(post(node, f"{_detached_path(run, node)}/pause"), as_json=as_json)
 
 
 @click.command()
@@ -139,7 +141,7 @@ def pause(run: str, node: NodeTarget, as_json: bool) -> None:
 def resume(run: str, budget: float | None, retry_failed: bool, node: NodeTarget, as_json: bool) -> None:
     """Continue a paused or failed detached run."""
     body = {"budget": budget, "retry_failed": retry_failed}
-    print_run_status(post(node, f"{_path(run)}/resume", body), as_json=as_json)
+    print_run_status(post(node, f"{_detached_path(run, node)}/resume", body), as_json=as_json)
 
 
 @click.command()
@@ -149,7 +151,7 @@ def resume(run: str, budget: float | None, retry_failed: bool, node: NodeTarget,
 @json_option
 def delete(run: str, node: NodeTarget, as_json: bool) -> None:
     """Delete all copies of a detached run."""
-    deleted = post(node, f"{_path(run)}/delete")
+    deleted = post(node, f"{_detached_path(run, node)}/delete")
     if as_json:
         print_json(deleted)
     else:
@@ -157,6 +159,43 @@ def delete(run: str, node: NodeTarget, as_json: bool) -> None:
 
 
 COMMANDS = (status, wait, cancel, pause, resume, delete)
+
+
+def attached_run(run: str, node: NodeTarget) -> str | None:
+    """Return the id of the attached run that a name or "last" means, or None if it means no such run.
+
+    The routes of detached runs know only those, and would take an older run in its place.
+    """
+    if not run or "/" in run:
+        return None
+    try:
+        found = get(node, f"/data/runs/{quote(run, errors='replace')}/resolve")
+    except MeshError:  # an earlier release, or a problem that the next request reports
+        return None
+    return None if found["detached"] or found["run"] == run else str(found["run"])
+
+
+def _detached_path(run: str, node: NodeTarget) -> str:
+    if (attached := attached_run(run, node)) is not None:
+        raise InvalidInput(
+            f"{run!r} means run {attached}, which is not detached; give an id that `meshnode runs status` lists"
+        )
+    return _path(run)
+
+
+def _print_attached(fields: dict[str, Any], *, as_json: bool) -> None:
+    import msgspec
+
+    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.evaluation.store.runs import NAME, Run
+
+    run = msgspec.convert(fields, Run)
+    shown = {"run": run.run_id, "name": run.settings.get(NAME, ""), "status": run_status(run)}
+    if as_json:
+        print_json({**shown, "kind": run.kind, "program": run.program, "detached": False})
+    else:
+        print_pairs({key: value for key, value in shown.items() if value})
+        print_status(f"this run is not detached; `meshnode runs show {run.run_id}` has its details")
 
 
 def _path(run: str) -> str:

@@ -64,7 +64,7 @@ def to_finished(row: Row, digest: bytes) -> Finished:
     return Finished(row.index, digest, row.score, row.error is not None, _encode(outcome))
 
 
-def to_row(finished: Finished, _first: int = 0, *, with_prediction: bool = True) -> Row:
+def to_row(finished: Finished, *, with_prediction: bool = True) -> Row:
     """Decode a row as its evaluation returned it. Raises if it cannot be read."""
     row = _packed_row(finished)
     prediction = unpack(row.prediction) if with_prediction else None

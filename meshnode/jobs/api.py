@@ -25,7 +25,7 @@ from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import can_run_code
 from meshnode.errors import InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.budget import within_budget
-from meshnode.evaluation.journal import user_at_host
+from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.store.copies import Delta, fence_of
 from meshnode.evaluation.store.runs import NAME, Run, new_run, resolve_run
 from meshnode.jobs import parts

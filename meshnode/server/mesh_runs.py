@@ -99,7 +99,7 @@ class MeshRuns:
 
     async def query(self, query: str, params: Mapping[str, str], node: str = "") -> bytes:
         """Run a query where `params["run"]` is stored. node: a hint. Raises InvalidInput for an unknown run."""
-        run, record = await self._resolve(params["run"])
+        run, record = await self.resolve(params["run"])
         params = {**params, "run": run}
         for holder in _holders(record) if record is not None else ():
             with suppress(MeshError):
@@ -118,7 +118,7 @@ class MeshRuns:
 
     async def compare(self, params: Mapping[str, str], node: str = "") -> bytes:
         """Compare `run` with `other`, which may be stored on another node."""
-        if all([(await self._resolve(params[name])) == (params[name], None) for name in ("run", "other")]):
+        if all([(await self.resolve(params[name])) == (params[name], None) for name in ("run", "other")]):
             with suppress(InvalidInput, Unreachable):  # no rows are transferred if one node has both
                 return await self.query("beside", params, node)
         loop = asyncio.get_running_loop()
@@ -145,7 +145,8 @@ class MeshRuns:
             return {record.run_id: record for record in self._mesh.state.machine.runs}
         return {}
 
-    async def _resolve(self, run: str) -> tuple[str, RunRecord | None]:
+    async def resolve(self, run: str) -> tuple[str, RunRecord | None]:
+        """Like `find`, with the record of a detached run. Raises InvalidInput if it was deleted."""
         run = await self.find(run)
         if (record := (await self._records()).get(run)) is not None and record.status == "deleted":
             raise InvalidInput(f"run {run} was deleted; `meshnode runs list` shows the others")

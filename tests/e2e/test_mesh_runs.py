@@ -88,3 +88,15 @@ def test_name_means_the_newest_run_although_this_host_has_an_older_one(hosts, tm
     assert hosts.json("runs", "show", "nightly", "--runs", hosts.environment["MESHNODE_RUNS"])["run_id"] == older
     refused = hosts.meshnode(*line, "--resume", "nightly", "--node", "b", check=False)
     assert f"means run {newer}, which another machine stores" in refused.stderr
+
+
+def test_commands_for_detached_runs_do_not_take_an_older_run_of_the_name(hosts, tmp_path):
+    data = tmp_path / "dev.jsonl"
+    data.write_text('{"text": "ab", "answer": "ba"}\n')
+    line = ("eval", "reverse", str(data), "--metric", "exact", "--name", "weekly", "--node", "a")
+    detached = hosts.json(*line, "--detach")["run"]
+    assert hosts.json("runs", "wait", "weekly", "--node", "b")["run"] == detached
+    attached = hosts.json(*line)["run"]
+    assert hosts.json("runs", "status", "last", "--node", "b")["run"] == attached
+    refused = hosts.meshnode("runs", "delete", "weekly", "--node", "b", check=False)
+    assert f"means run {attached}, which is not detached" in refused.stderr

@@ -2,6 +2,7 @@
 
 GET /data/runs                        the mesh's newest runs, each with the node that stores it
 GET /data/runs/RUN                    one run's settings, score, trials and program state
+GET /data/runs/RUN/resolve            the id that a name or "last" means, and whether that run is detached
 GET /data/runs/RUN/scores             every row's index and score, in columns
 GET /data/runs/RUN/rows?at=3,1,2      these rows, truncated unless `whole` is given
 GET /data/runs/RUN/search?text=…      the indexes of the rows that contain the text
@@ -40,6 +41,7 @@ class RunRoutes:
         return [
             Route("/data/runs", self.newest),
             Route("/data/runs/{run}", self._handler("run")),
+            Route("/data/runs/{run}/resolve", self._resolve),
             Route("/data/runs/{run}/beside/{other}", self._handler("beside")),
             *(Route(f"/data/runs/{{run}}/{name}", self._handler(name)) for name in parts),
         ]
@@ -47,6 +49,10 @@ class RunRoutes:
     async def newest(self, request: Request) -> Response:
         """List the newest runs of the mesh."""
         return json_response(await self._runs_for(request).newest(dict(request.query_params)))
+
+    async def _resolve(self, request: Request) -> Response:
+        run, record = await self._runs_for(request).resolve(request.path_params["run"])
+        return json_response({"run": run, "detached": record is not None})
 
     def _handler(self, query: str) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:
