@@ -35,7 +35,7 @@ pytest: $(READY)
 	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not soak and not docker" --ignore tests/docker --ignore tests/acceptance -p tests.skip_summary -rfE
 
 acceptance: $(READY)  ## long scenarios with real processes
-	$(BIN)/python -m pytest -n 2 --dist loadfile tests/acceptance
+	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not soak" tests/acceptance
 
 # Third-party clients have their own environment, because their pinned versions may conflict with ours.
 CLIENTS := .make/clients

@@ -64,6 +64,8 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+#: The folders whose tests start nodes as processes.
+MULTI_PROCESS = {"e2e", "netns", "faults"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
 #: The tests that import the provider SDKs (tests/lazy.py) share a worker for the same reason.
@@ -134,6 +136,9 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:  # a generous timeout; each wait also has its own deadline
+        if MULTI_PROCESS & set(item.path.parts) and item.get_closest_marker("timeout") is None:
+            item.add_marker(pytest.mark.timeout(600))
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     sizes = Counter(unit_of(item.nodeid) for item in items)
@@ -162,7 +167,7 @@ def _without_exported_ca_file() -> None:
 def no_internal_errors(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Fail if a node process, or an in-process node of an end-to-end test, logged an internal error."""
     yield
-    phases = ("setup", "call", "teardown") if {"e2e", "netns"} & set(request.path.parts) else ()
+    phases = ("setup", "call", "teardown") if MULTI_PROCESS & set(request.path.parts) else ()
     NODE_LOGS.check(caplog.handler.format(record) for phase in phases for record in caplog.get_records(phase))
 
 

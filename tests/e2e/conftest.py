@@ -27,13 +27,6 @@ PATIENCE_S = 200.0  # reached on failure only
 APP = "tests.e2e.app:app"
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give multi-process tests a generous timeout; each wait also has its own deadline."""
-    for item in items:
-        if {"e2e", "netns"} & set(item.path.parts) and item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(600))
-
-
 def get(address: str, path: str) -> Any:
     """Send a GET request to a node and return the parsed JSON."""
     connection = http.client.HTTPConnection(address, timeout=PATIENCE_S)

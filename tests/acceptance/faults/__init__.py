@@ -1,0 +1,1 @@
+"""Long scenarios with real processes; `make acceptance` runs them."""

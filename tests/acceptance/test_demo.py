@@ -1,0 +1,62 @@
+"""`make demo` itself, on fewer examples."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from examples.processes import ROOT
+from tests.examples.conftest import written as written
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def place() -> Iterator[Path]:
+    # Not tmp_path: its name is too long for the sockets below it.
+    with tempfile.TemporaryDirectory(prefix="demo-") as directory:
+        yield Path(directory)
+
+
+def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: Path) -> None:
+    # Enough examples that the run would last several more seconds at the time of the kill.
+    command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "160", "--latency", "0.5"]
+    environment = {**os.environ, "DOCSTRINGS": str(written), "TMPDIR": str(place), "MESHNODE_PORT": "1"}
+    environment.pop("LM_BASE", None)
+    ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=500)
+    out = " ".join(ran.stdout.split())
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert re.search(r"node-1 \(pid \d+\) got SIGKILL after \d+ examples; it coordinated the run", out)
+    assert re.search(r"node-[23] took over, and reused [1-9]\d+ stored rows", out)
+    shares = re.search(r"node-1 (\d+) \d+\.\d % killed node-2 (\d+) \d+\.\d % node-3 (\d+) ", out)
+    assert shares, out
+    assert int(shares[1]) > 0
+    assert sum(map(int, shares.groups())) == 160
+    mesh, local = re.findall(r"(?:on the mesh|locally) (\d+\.\d\d) 160 0 \d+ \d+/s", out)
+    assert mesh == local != "0.00"
+    assert f"The scores are equal to the last digit: {mesh}, and so is every single prediction." in out
+    assert re.search(r"model-1's server \(pid \d+\) got SIGKILL after \d+ answers", out)
+    assert "No call failed: 24 of 24 were answered." in out
+    assert ran.stderr == ""
+    left = [
+        process.cmdline()
+        for process in psutil.process_iter()
+        if str(place) in " ".join(environment_of(process).values())
+    ]
+    assert left == []
+    assert list(place.iterdir()) == []
+
+
+def environment_of(process: psutil.Process) -> dict[str, str]:
+    try:
+        return process.environ()
+    except (psutil.AccessDenied, psutil.NoSuchProcess, psutil.ZombieProcess):
+        return {}
