@@ -7,8 +7,10 @@
     endpoints         this node's endpoints; `remote_endpoints` are those of its peers
     server_pool       several servers behind one endpoint
     middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight
+    verdicts          attributes each failure to the request, the endpoint or the account
     limits            mesh-wide rate limits and budgets
     api_fallback      uses `translation` for API formats that a provider lacks
+    endpoint_profile  an endpoint's APIs, token limits and parameter rules; `catalog` queries those of peers
     providers         adapters for OpenAI-compatible servers, Anthropic, Gemini and plugins
     http_client       pooled HTTP connections to model servers
     python_api        chat, stream and embed; wrapped by `blocking_api` and `worker_client`

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from channels.spec import INFERENCE
+from meshnode.core.config.vendors import vendors_for
 from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
 from meshnode.models.advertisements import NodeOffers, Offer
@@ -214,10 +215,12 @@ class RemoteEndpoints:
 
         It ends when the model is offered again, or when a node of the same name is back without it.
         """
-        name = self._lost.get(model)
-        if name is None or (name in self._names().values() and self._lost.pop(model)):
-            return ""
-        return f"{name}, the only node that offers the model {model!r}, is down; restart it, or add another"
+        for offered in (model, *(vendor.wildcard for vendor in vendors_for(model))) if self._lost else ():
+            if (name := self._lost.get(offered)) in self._names().values():
+                del self._lost[offered]
+            elif name is not None:
+                return f"{name}, the only node that offers the model {model!r}, is down; restart it, or add another"
+        return ""
 
     def _remove(self, model: str, node_id: str) -> None:
         endpoints = self._by_model.get(model, {})

@@ -28,6 +28,7 @@ from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh
 from meshnode.models import discovery, python_api
 from meshnode.models.advertisements import GetOffers, NodeOffers, Offer, no_such_model, pack_offers, unpack_offers
+from meshnode.models.catalog import ModelCatalog
 from meshnode.models.direct_requests import DirectRequests
 from meshnode.models.dispatch import ModelDispatcher
 from meshnode.models.endpoints import Endpoint
@@ -107,6 +108,7 @@ class Models:
         self._opened_at: dict[str, float] = {}  # the endpoints that were opened from a vendor's wildcard
         self._retiring: set[asyncio.Task[None]] = set()
         self._peers = RemoteEndpoints(mesh, lambda: self._names)
+        self.catalog = ModelCatalog(mesh, self._endpoints, self._peers)
         self._names: dict[str, str] = {}  # live members' names by node id
         self._left: set[str] = set()  # ids of departed members; bounded by MAX_LEFT
         self._new_nodes: deque[str] = deque(maxlen=MAX_NEW_NODES)  # ids of nodes whose offers may not have arrived
@@ -133,7 +135,8 @@ class Models:
 
     @cached_property
     def _dispatcher(self) -> ModelDispatcher:
-        return ModelDispatcher(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
+        own, peers = self._endpoints.get, self._peers
+        return ModelDispatcher(own, peers.of, lambda: self._names, self._cache, self._spans, peers.absence)
 
     async def ask(self, call: Call) -> Answer:
         """Send a request to any endpoint of its model in the mesh.
@@ -172,13 +175,13 @@ class Models:
             raise MeshTimeout(f"the model {call.model!r} did not respond within {call.timeout_s:g} s") from None
 
     async def _look_for(self, model: str) -> None:
-        """Wait for the offers of a model that is not known yet. Raises UnknownMethod."""
+        """Wait for the offers of a model that is not known yet. Raises UnknownMethod, unless its node is down."""
         with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
             async with asyncio.timeout(FETCH_OFFERS_TIMEOUT_S):
                 await self._offers_fetched.wait()
         if not self._is_known(model):
             await asyncio.gather(*map(self._fetch_new_offers, list(self._new_nodes)))
-        if not await self._is_available(model):
+        if not await self._is_available(model) and not self._peers.absence(model):
             raise self._unknown(model)
 
     async def upstream(self, model: str) -> Upstream | None:
@@ -423,7 +426,7 @@ class Models:
         async for change in changes:
             member = change.member
             if member.state in ("dead", "left"):
-                self._peers.forget(member.node_id)
+                self._peers.forget(member.node_id, has_crashed=member.state == "dead")
                 self._names.pop(member.node_id, None)
                 if not self._peer_requests.in_flight[member.node_id]:
                     del self._peer_requests.in_flight[member.node_id]

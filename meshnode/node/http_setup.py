@@ -71,6 +71,7 @@ def _gateway(node: ServedNode, models: ResponseOwners, keys: GatewayKeys) -> Mod
         keys,
         is_open=lambda: node.standing != "joining",
         admits=lambda origin: node.models.admits(origin),
+        catalog=node.models.catalog,
     )
 
 

@@ -103,14 +103,13 @@ async def request_with_retry(
         for one in () if reached else excluded:  # an endpoint that is down would probably reject it too
             if one.verdict is Verdict.UNSUPPORTED and not may_be_stored_elsewhere(call, one.outcome):
                 return one.result()
-        if not waiting and not absence():
-            raise Unreachable(f"no node offers the model {call.model!r} any more")
         outage_ends = None if reached else outage_ends or loop.time() + policy.outage_s
         wait_s = min(filter(None, (one.retry_after_s for one in waiting)), default=None)
         pause_s = _pause_s(policy, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)
         if loop.time() + pause_s > min(deadline, outage_ends or deadline):
             if not waiting:
-                raise Unreachable(f"{absence()}{format_retry_time(loop.time() - began)}")
+                reason = absence() or f"no node offers the model {call.model!r} any more"
+                raise Unreachable(f"{reason}{format_retry_time(loop.time() - began)}")
             return (reached or waiting)[-1].give_up(loop.time() - began)
         await pause(pause_s)
         failed, rounds = [], rounds + 1

@@ -22,6 +22,7 @@ from meshnode.core.config.vendors import WILDCARDS
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError
 from meshnode.models.advertisements import no_such_model
+from meshnode.models.catalog import ModelCatalog, ModelLimits
 from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.response_status import reports_error
@@ -29,6 +30,7 @@ from meshnode.models.verdicts import VERDICT, Verdict, verdict_of
 from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
+from meshnode.server.gateway.stored_response_calls import STORED_RESPONSE, stored_response_call, with_issuer
 from meshnode.server.http_protocol import HttpServerProtocol, client_of
 from meshnode.server.request_body import receive_body
 
@@ -90,6 +92,7 @@ class ModelGateway:
 
     is_open: whether the node has joined its mesh, and so knows the available models.
     admits: whether to accept a request of this origin; a draining node accepts only those of its running tasks.
+    catalog: without it, no token limits are listed, and only background responses created here can be fetched.
     """
 
     def __init__(
@@ -99,7 +102,10 @@ class ModelGateway:
         *,
         is_open: Callable[[], bool] = lambda: True,
         admits: Callable[[Origin], bool] = lambda _: True,
+        catalog: ModelCatalog | None = None,
     ) -> None:
+        self._catalog = catalog
+        self._background_models: set[str] = set()
         self._admits = admits
         self._models = models
         self._is_open = is_open
@@ -156,40 +162,64 @@ class ModelGateway:
                 body = await receive_body(scope, receive, admission, MAX_BODY)
                 call = _call(form, body, headers, holder.origin, holder.model)
                 holder.require_model(call.model, call.fields)
-                await writer.relay(await self._models.ask(call), call, client_of(scope))
+                answer = await self._models.ask(call)
+                if form == "responses" and answer.status < 400 and "background" in call.fields:
+                    self._background_models.add(call.model)
+                await writer.relay(answer, call, client_of(scope))
             finally:
                 admission.release()
         elif path == "/v1/models" and method in ("GET", "HEAD"):
-            await writer.send_json(200, msgspec.json.encode(self._list(holder)))
+            await writer.send_json(200, msgspec.json.encode(await self._list(holder)))
         elif path.startswith("/v1/models/") and method in ("GET", "HEAD"):
             await writer.send_json(
-                200, msgspec.json.encode(self._one(holder, unquote(path.removeprefix("/v1/models/"))))
+                200, msgspec.json.encode(await self._one(holder, unquote(path.removeprefix("/v1/models/"))))
             )
+        elif route := STORED_RESPONSE.fullmatch(path):
+            writer.form, admission = "responses", self._limiter.admit()
+            try:
+                call = await self._with_issuer(stored_response_call(scope, route, holder.origin), route["id"], holder)
+                await writer.relay(await self._models.ask(call), call, client_of(scope))
+            finally:
+                admission.release()
         elif form is not None or path == "/v1/models":
             raise Refused("wrong_method", f"{path} requires {'GET' if form is None else 'POST'}, not {method}")
         else:
             available = ", ".join([PREFIX + "models", *_FORMS])
             raise Refused("unknown_command", f"{path} is not supported; available: {available}")
 
-    def _list(self, holder: KeyHolder) -> dict[str, Any]:
+    async def _with_issuer(self, call: Call, response_id: str, holder: KeyHolder) -> Call:
+        issuers = [] if self._catalog is None else await self._catalog.issuers(response_id)
+        offered = () if self._catalog is None else self._names(holder)
+        allowed = sorted({*offered, *filter(holder.may_use, self._background_models)})
+        return await with_issuer(call, issuers, allowed, self._models.ask)
+
+    async def _list(self, holder: KeyHolder) -> dict[str, Any]:
         """List models with both OpenAI's and Anthropic's fields; each SDK ignores the other's."""
-        found = [self._described(name) for name in self._names(holder)]
+        found = await self._described(self._names(holder))
         ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {}
         return {"object": "list", "data": found, "has_more": False, **ends}
 
-    def _one(self, holder: KeyHolder, name: str) -> dict[str, Any]:
+    async def _one(self, holder: KeyHolder, name: str) -> dict[str, Any]:
         names = self._names(holder)
         if name not in names:
             raise no_such_model(name, names)
-        return self._described(name)
+        return (await self._described([name]))[0]
 
     def _names(self, holder: KeyHolder) -> list[str]:
         names = {offer.model for _, offer in self._models.offers()} - WILDCARDS.keys()
         return sorted(filter(holder.may_use, names))
 
-    def _described(self, name: str) -> dict[str, Any]:
+    async def _described(self, names: list[str]) -> list[dict[str, Any]]:
+        limits = {} if self._catalog is None else await self._catalog.limits()
+        return [self._entry(name, limits.get(name) or ModelLimits()) for name in names]
+
+    def _entry(self, name: str, limits: ModelLimits) -> dict[str, Any]:
         created_at = datetime.fromtimestamp(self._created_at, UTC).isoformat()
         values = {"id": name, "object": "model", "created": self._created_at, "owned_by": "meshnode"}
+        if limits.context_tokens is not None:  # OpenRouter's name, which most clients read, and Anthropic's
+            values |= dict.fromkeys(("context_length", "max_input_tokens"), limits.context_tokens)
+        if limits.max_output_tokens is not None:
+            values["max_tokens"] = limits.max_output_tokens
         return {**values, "type": "model", "display_name": name, "created_at": created_at}
 
 

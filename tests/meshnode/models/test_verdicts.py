@@ -11,13 +11,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError, Unreachable
+from meshnode.models.advertisements import Offer
+from meshnode.models.dispatch import ModelDispatcher
 from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
 from meshnode.models.providers.http_responses import as_openai
 from meshnode.models.python_api import exception_for
+from meshnode.models.remote_endpoints import RemoteEndpoints
 from meshnode.models.request_types import Answer, Call, Origin
 from meshnode.models.verdicts import Verdict, verdict_of, with_verdict
 from meshnode.recovery import Category
 from tests.meshnode.models.clock import run
+from tests.meshnode.models.stub import Stub, completion
+from tests.meshnode.models.test_mesh import mesh
+from tests.waiting import until
 
 PER_MINUTE = [{"violations": [{"quotaId": "RequestsPerMinute", "quotaValue": "15"}]}, {"retryDelay": "3s"}]
 ERRORS: dict[Verdict, list[tuple[int, str | dict[str, Any]]]] = {
@@ -131,3 +137,44 @@ def test_open_breaker_blocks_only_the_retries_of_error_responses() -> None:
         assert not breaker.is_open
 
     run(main())
+
+
+def test_crash_of_the_only_host_is_an_outage_until_the_model_returns() -> None:
+    async def main() -> None:
+        names = {"1": "box"}
+        peers = RemoteEndpoints(None, lambda: names)
+        dispatcher = ModelDispatcher({}.get, peers.of, lambda: names, None, None, peers.absence)
+        peers.merge("1", [Offer("m", 1), Offer("openai/*", 1)])
+        peers.forget("1", has_crashed=True)
+        names.clear()
+        with pytest.raises(Unreachable, match=r"box, the only node .* is down"):
+            await dispatcher.ask(call("{}"))
+        assert 10 < asyncio.get_running_loop().time() <= 20
+        assert "box" in peers.absence("openai/gpt-5")
+        assert not peers.absence("anthropic/claude-opus-5")
+        peers.merge("2", [Offer("m", 1)])
+        assert not peers.absence("m")
+
+    run(main())
+
+
+async def test_group_skips_full_models_and_queues_if_all_are_full() -> None:
+    release = asyncio.Event()
+
+    async def held(request: Any, write: Any) -> None:
+        await release.wait()
+        await completion("a")(request, write)
+
+    async with Stub(held) as first, Stub(held) as second, Stub(completion("b")) as limited:
+        models = {
+            "limited": {"base": limited.base, "requests_per_minute": 1},
+            "first": {"base": first.base, "parallel": 1},
+            "second": {"base": second.base, "parallel": 1},
+            "group": {"any_of": ["limited", "first", "second"]},
+        }
+        async with mesh(models) as (node,):
+            await node.models.chat("limited", "hi")
+            requests = asyncio.gather(*(node.models.chat("group", str(number)) for number in range(3)))
+            await until(lambda: first.asked and second.asked and node.models.own["first"].waiting)
+            release.set()
+            assert [one.text for one in await requests] == ["a"] * 3

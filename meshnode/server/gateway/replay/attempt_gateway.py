@@ -20,7 +20,7 @@ from meshnode.errors import Closed, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, AttemptGateway, ReplayReport
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import GatewayAddress
-from meshnode.models.request_types import Answer, Call, Origin
+from meshnode.models.request_types import UNMETERED, Answer, Call, Origin
 from meshnode.models.service import Models
 from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.app import ModelGateway, Offer
@@ -212,7 +212,7 @@ class _AttemptGateway:
 
     def _note_success(self, call: Call) -> None:
         self._known_models.add(call.model)
-        if call.form != "count_tokens":
+        if call.form not in UNMETERED:
             self._probes[call.model] = call
 
     def _interrupt(self, error: MeshError) -> None:
