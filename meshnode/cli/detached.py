@@ -5,15 +5,19 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from meshnode.cli.output import failure_pairs, print_json, print_pairs, print_status
 from meshnode.core.text.money import dollars
+from meshnode.errors import AppError, MeshError
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
+    from meshnode.detached.shipment import Shipment
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -73,8 +77,9 @@ def submit_detached(
     from meshnode.evaluation.journal import user_at_host
 
     if config is not None and not config.seeds:
-        raise click.BadParameter("needs a running node; leave out --app, or add --seed", param_hint="--detach")
+        config = _client_of_local_node(config)
     statuses: list[dict[str, Any]] = []
+    scan = cache(_scan)  # once for all variants
     try:
         for variant in variants:
             options = {**variant, "by": user_at_host()} | ({} if notify is None else {"notify": notify})
@@ -82,7 +87,7 @@ def submit_detached(
                 chunks = request_chunks({"program": program, **options}, examples)
                 [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
             else:
-                status = _submit_as_client(program, examples, options, config)
+                status = _submit_as_client(program, examples, options, config, scan)
             statuses.append(status)
             if "warning" in status:
                 print_status(f"warning: {status['warning']}")
@@ -150,21 +155,71 @@ def _connection_flags(node: str | None, config: Config | None) -> list[str]:
     return ["--seed", config.seeds[0], *key]
 
 
+def _client_of_local_node(config: Config) -> Config:
+    from meshnode.cli.temporary_node import gossip_of, temporary_node_config
+
+    try:
+        seed = gossip_of(None)
+    except MeshError:
+        raise click.BadParameter("needs a running node; start one, or add --seed", param_hint="--detach") from None
+    return temporary_node_config(config.app, (seed,), config.key_file)
+
+
+def _scan(app: str) -> Shipment:
+    from meshnode.cli.app import describe_shipment, local_secrets
+    from meshnode.detached.shipment import scan_shipment
+
+    shipment = scan_shipment(app, Path(), local_secrets(None, dry_run=True))
+    print_status(describe_shipment(shipment.project.files, shipment.left_out))
+    return shipment
+
+
 def _submit_as_client(
-    program: str, examples: Iterable[Mapping[str, Any]], options: dict[str, Any], config: Config
+    program: str,
+    examples: Iterable[Mapping[str, Any]],
+    options: dict[str, Any],
+    config: Config,
+    scan: Callable[[str], Shipment],
 ) -> dict[str, Any]:
+    """Submit a run. With an app, it brings the current folder if any host accepts that."""
+    import asyncio
+
     import msgspec
 
     from meshnode.cli.temporary_node import run_temporary_node
     from meshnode.core.logs import configure_logs
     from meshnode.core.runtime.event_loop import run
+    from meshnode.detached.placement import can_run_code
+    from meshnode.evaluation.request import KIND as EVALUATION
+    from meshnode.optimisation.history import KIND as OPTIMISATION
+    from meshnode.programs.app import load_app
+
+    app, load_error = config.app, None
+    search = options.pop("optimize", None)
+    options = {**(search or {}), **options}
 
     async def submit() -> dict[str, Any]:
-        search = options.pop("optimize", None)
         async with run_temporary_node(config) as node:
-            start = node.detached.evaluate if search is None else node.detached.optimize
-            handle = await start(program, examples, **{**(search or {}), **options})
+            hosts = [one for one in node.members() if one.state == "alive"]
+            if app is not None and any(can_run_code(one, options.get("tags") or {}) for one in hosts):
+                shipment, kind = await asyncio.to_thread(scan, app), EVALUATION if search is None else OPTIMISATION
+                declared = None if node.app is None else node.app.time_limits.get(program)
+                if declared is not None and options.get("task_timeout_s") is None:
+                    options["task_timeout_s"] = declared.timeout_s
+                handle = await node.detached.ship(shipment, kind, program, examples, options)
+            else:
+                if load_error is not None:
+                    raise load_error
+                if app is not None:
+                    print_status("warning: no host has --accept-apps, so the run uses the nodes' app, not your files")
+                start = node.detached.evaluate if search is None else node.detached.optimize
+                handle = await start(program, examples, **options)
             return msgspec.structs.asdict(await handle.progress())
 
     configure_logs(config.log_level)
+    if app is not None:
+        try:
+            load_app(app)  # the client registers the variables that it declares
+        except AppError as error:  # its packages may be installed only on the hosts
+            config, load_error = config.model_copy(update={"app": None}), error
     return run(submit())

@@ -13,7 +13,6 @@ import click
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
 from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.file_options import FILE
-from meshnode.cli.http_client import get
 from meshnode.cli.optimize_report import report
 from meshnode.cli.options import budget_option, json_option, node_option, pairs_of, runs_option
 from meshnode.cli.output import reserve_stdout
@@ -186,27 +185,16 @@ def _work(
 
 def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
     """Configure a temporary node: standalone with an app, or a client of the seeds' or a local node's mesh."""
-    from meshnode.cli.temporary_node import temporary_node_config
+    from meshnode.cli.temporary_node import gossip_of, temporary_node_config
 
     if not app and not seeds:
         try:
-            seeds = (_gossip_of(node),)
+            seeds = (gossip_of(node),)
         except MeshError as error:
             if error.reason == Reason.NO_LOCAL_NODE:
                 raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
             raise
     return temporary_node_config(app, seeds, key_file)
-
-
-def _gossip_of(node: str | None) -> str:
-    from meshnode.core.host.node_registry import find_any
-
-    target = find_any(node)
-    if target.gossip:
-        return target.gossip
-    node_id = get(target, "/status")["node_id"]
-    address: str = next(one["address"] for one in get(target, "/members") if one["node_id"] == node_id)
-    return address
 
 
 def _variable(text: str) -> tuple[str, str | None]:

@@ -16,7 +16,7 @@ from meshnode.cli.http_client import NodeTarget, get
 from meshnode.cli.node_options import load
 from meshnode.cli.output import print_status
 from meshnode.core.addresses import join_address, split_address
-from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.host.node_registry import LocalNode, find_any, running
 from meshnode.core.host.system_info import working_directory
 from meshnode.errors import MeshError
 
@@ -44,7 +44,8 @@ def temporary_node_options(to_do: str) -> Callable[[Command], Command]:
         click.option(
             "--app",
             metavar="MODULE:ATTR",
-            help=f"{to_do.capitalize()} in this process with this app. No node is needed.",
+            help=f"{to_do.capitalize()} in this process with this app. No node is needed. With --detach, the run "
+            "takes this folder to the hosts.",
         ),
         click.option(
             "--seed", metavar="HOST:PORT", multiple=True, help=f"Join this node's mesh as a client, and {to_do} there."
@@ -147,6 +148,16 @@ async def run_temporary_node(config: Config) -> AsyncIterator[Node]:
         yield node
     finally:
         await node.stop()
+
+
+def gossip_of(node: str | None) -> str:
+    """Return the gossip address of the named or local node. Raises MeshError."""
+    target = find_any(node)
+    if target.gossip:
+        return target.gossip
+    node_id = get(target, "/status")["node_id"]
+    address: str = next(one["address"] for one in get(target, "/members") if one["node_id"] == node_id)
+    return address
 
 
 def settings_of_mesh(seeds: Sequence[str]) -> Mapping[str, Any]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Unpack
+from typing import Any, Unpack
 
 import msgspec
 
@@ -20,6 +20,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
 from meshnode.detached.ownership import Execute, RunOwnership
 from meshnode.detached.placement import Placement
+from meshnode.detached.shipment import Shipment, Uploads
 from meshnode.detached.status import POLL_S, node_name, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
 from meshnode.detached.stored_status import STATUS_PART, status_in
@@ -51,6 +52,7 @@ class DetachedRuns:
         self._mesh = mesh
         self.placement = Placement(mesh, voters)
         self.submitter = Submitter(mesh, engine, self.placement)
+        self._uploads = Uploads(mesh)
         self.store = LocalStore()
         self._kinds: dict[str, tuple[Execute, type[RunHandle]]] = {}
         for kind in (EVALUATION, OPTIMISATION):
@@ -72,6 +74,15 @@ class DetachedRuns:
     async def optimize(self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]) -> RunHandle:
         """Submit an optimisation, as `evaluate` does."""
         return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMISATION)
+
+    async def ship(
+        self, shipment: Shipment, kind: str, program: str, examples: Examples, options: Mapping[str, Any]
+    ) -> RunHandle:
+        """Submit an evaluation or an optimisation that brings its own code; see `scan_shipment`."""
+        submitter = self.submitter.shipping(shipment, program)
+        submit = submitter.evaluate if kind == EVALUATION else submitter.optimize
+        with self._uploads.offering(shipment):
+            return await self.submitted(await submit(program, examples, options), kind)
 
     async def get(self, run: str) -> RunHandle:
         """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader."""

@@ -16,6 +16,8 @@ from meshnode.detached import inputs
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.placement import can_run_code
+from meshnode.detached.shipment import SHIPS_CODE
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress
@@ -23,6 +25,7 @@ from meshnode.evaluation.store.copies import Delta, Part
 from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, State
 from meshnode.mesh import Mesh
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+from meshnode.programs.tasks.run_code import CODE, RunCode, stored_code
 from meshnode.state.variables import Variables
 
 T = TypeVar("T")
@@ -69,6 +72,11 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
     options = inputs.decode_options((await writer.store.read(run_id, "parts", inputs.OPTIONS - 1)).parts[0])
     runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
     options |= {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}
+    settings = (await writer.store.call(lambda store: store.load_run(run_id))).settings
+    if CODE in settings:
+        stored_code.set(replace(msgspec.convert(settings[CODE], RunCode), run=run_id))  # for this run's task only
+    if options.pop(SHIPS_CODE, False) and not can_run_code(mesh.me, options.get("tags", {})):
+        options["distributed"] = True
     result: EvaluationResult | OptimisationResult
     try:
         if spec.kind == EVALUATION:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateRun, RunSpec
@@ -18,6 +19,7 @@ from meshnode.detached.execution import Engine
 from meshnode.detached.messages import AbortUpload, WriteCopy
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import FORMAT, Placement
+from meshnode.detached.shipment import SHIPS_CODE, Shipment
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
@@ -27,6 +29,7 @@ from meshnode.evaluation.options import DetachedEvaluateOptions, DetachedOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import PreparedRun, evaluation_request
 from meshnode.evaluation.request import prepare as prepare_evaluation
+from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
 from meshnode.evaluation.store.copies import Delta, Part, fence_of
 from meshnode.evaluation.store.runs import MESH, NAME, Checkpoint, Run, new_run, storable
@@ -36,6 +39,8 @@ from meshnode.optimisation.options import DetachedOptimizeOptions
 from meshnode.optimisation.request import MAX_TRIALS, optimisation_request
 from meshnode.optimisation.request import prepare as prepare_optimisation
 from meshnode.optimisation.state_precheck import BuildOnly
+from meshnode.programs.tasks.run_code import CODE
+from meshnode.workers.deploy.pinning import deployed_code
 
 BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
 ABORT_S = 10.0
@@ -48,10 +53,16 @@ class Submitter:
     with a copy may take the run over.
     """
 
-    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement) -> None:
+    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement, shipment: Shipment | None = None) -> None:
         self._mesh = mesh
+        self._shipment = shipment
         self._engine = engine
         self._placement = placement
+
+    def shipping(self, shipment: Shipment, program: str) -> Submitter:
+        """Return a submitter of runs that bring this project."""
+        view = view_for(self._mesh, shipment.code, [program])
+        return Submitter(view, self._engine, self._placement.for_code({}), shipment)
 
     async def evaluate(self, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
         """Submit an evaluation. Returns its id once its inputs and record are durable."""
@@ -134,6 +145,11 @@ class Submitter:
     ) -> str:
         more = dict(more)
         webhook = webhook_part(more.pop("notify")) if "notify" in more else None
+        shipment = self._shipment
+        if code := shipment.code if shipment else await deployed_code(self._mesh, prepared.program):
+            more[CODE] = to_builtins(code)
+        if shipment is not None:
+            options = inputs.encode_options(inputs.decode_options(options) | {SHIPS_CODE: True})
         run = new_run(prepared.program, prepared.kind, {**prepared.settings, "by": user_at_host(), **more}, "")
         settings, count = run.settings, 0
 
@@ -143,6 +159,9 @@ class Submitter:
             async for part, so_far in inputs.encode_examples(examples, settings.get("limit")):
                 count = so_far
                 yield Delta(parts=[part])
+            if shipment is not None:
+                async for part in shipment.parts():
+                    yield Delta(parts=[part])
 
         name, created_ms = settings.get(NAME, ""), int(run.created * 1000)
         spec = RunSpec(run.kind, prepared.program, settings["metric"], 0, name, created_ms, settings["by"])

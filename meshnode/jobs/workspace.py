@@ -15,6 +15,7 @@ from meshnode.core.text.redaction import url_secrets
 
 STARTUP = Path(__file__).with_name("startup")
 JOB_VARIABLE = "_MESHNODE_JOB"
+FOLDER_VARIABLE = "_MESHNODE_JOB_FOLDER"
 SEED_VARIABLE = "_MESHNODE_JOB_SEED"
 #: These describe the host. Nothing else of the node's environment reaches a job.
 _HOST_VARIABLES = (
@@ -60,7 +61,7 @@ class Workspace:
         return {
             "PATH": os.defpath,
             "LANG": "C.UTF-8",
-            **_host_variables(os.environ),
+            **host_variables(os.environ),
             "USER": unix_user(),
             "HOME": str(self.root / "home"),
             "TMPDIR": str(self.temporary),
@@ -68,6 +69,7 @@ class Workspace:
             "PYTHONHASHSEED": str(seed),
             SEED_VARIABLE: str(seed),
             JOB_VARIABLE: run_id,
+            FOLDER_VARIABLE: str(self.project),
         }
 
 
@@ -78,7 +80,8 @@ def remove_leftovers(folder: Path) -> None:
             Workspace(link.parent).remove()
 
 
-def _host_variables(environment: Mapping[str, str]) -> dict[str, str]:
+def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the part of a node's environment that a job gets."""
     given = {name: environment[name] for name in _HOST_VARIABLES if name in environment}
     return {name: value for name, value in given.items() if not url_secrets(value)}
 

@@ -87,6 +87,14 @@ class GatewayAddress(msgspec.Struct, frozen=True):
         """Variables for the environment of worker processes."""
         return {BASE_VARIABLE: self.base, KEY_VARIABLE: self.key, **self.no_proxy_environment()}
 
+    @property
+    def vendor_environment(self) -> Mapping[str, str]:
+        """Variables that direct the OpenAI and Anthropic SDKs and LiteLLM here."""
+        variables: dict[str, str] = {}
+        for vendor, base in (("OPENAI", self.base), ("ANTHROPIC", self.base.removesuffix("/v1"))):
+            variables |= {f"{vendor}_BASE_URL": base, f"{vendor}_API_BASE": base, f"{vendor}_API_KEY": self.key}
+        return variables
+
     def no_proxy_environment(self) -> Mapping[str, str]:
         """Return variables that make clients bypass HTTP_PROXY for the gateway and localhost.
 

@@ -259,7 +259,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _worker_socket(self, models: Models, cache: LmCache | None) -> Mapping[str, str]:
         """Open the worker socket, and return the environment variables that workers need to connect."""
-        if self.app is None and cache is None:
+        if self.app is None and cache is None and self.config.accept_apps is None:
             return {}
         server = WorkerSocket(models.ask, cache, cache_timeout_s=self.config.lm_cache_timeout_s, models=models)
         self.stack.push_async_callback(server.close)

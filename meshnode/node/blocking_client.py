@@ -32,6 +32,7 @@ from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
+from meshnode.node.job_client import is_in_job
 from meshnode.node.join_progress import report_join_progress
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.promotion import BlockingPrograms
@@ -173,7 +174,7 @@ class BlockingMesh:
 
         Without other nodes, this is `worker_threads`.
         """
-        slots = sum(member.slots for member in self.members() if member.state == "alive")
+        slots = sum(member.slots for member in self._serving_members())
         return slots or (self._node.config.worker_threads if self._is_alone() else 1)
 
     def _threads(self) -> int | None:
@@ -185,7 +186,11 @@ class BlockingMesh:
         return slots + max(1, slots // 4)  # a few extra threads hide the round trip
 
     def _is_alone(self) -> bool:
-        return not any(member.programs and member.state == "alive" for member in self.members())
+        return not self._serving_members()
+
+    def _serving_members(self) -> list[Member]:
+        members = self._run(self._now(self._node.app_mesh.members))
+        return [member for member in members if member.programs and member.state == "alive"]
 
     def call(self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None) -> Any:
         """Call a user handler on a peer; see `Node.call`."""
@@ -297,7 +302,7 @@ class BlockingMesh:
     def _linked(self) -> Link:
         if self._link is None:
             self._link = self._dspy("link").Link(
-                self._node.mesh, self._node.app, self._submit, timeout_s=self._node.config.task_timeout_s
+                self._node.app_mesh, self._node.app, self._submit, timeout_s=self._node.config.task_timeout_s
             )
         return self._link
 
@@ -321,7 +326,7 @@ class BlockingMesh:
         app = self._node.app
         if app is None or program in self._warned_of_version:
             return
-        if theirs := versions_of(self.members(), program):
+        if theirs := versions_of(self._serving_members(), program):
             self._warned_of_version.add(program)
             warn_of_version_mismatch(app, program, theirs)
 
@@ -461,7 +466,7 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     """Join a mesh as a client, for blocking code: notebooks, scripts, DSPy.
 
     seeds: gossip addresses (HOST:PORT). app: an App or its location ("app:app"); its programs run locally if no node
-    has them. settings: `Config` fields.
+    has them. settings: `Config` fields. Inside a job, no seeds are needed, and hosts run the app from its files.
 
     Raises JoinError if no seed responds within `join_timeout_s`.
     """
@@ -469,7 +474,9 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     if app is not None:
         check_app(app)
         app = load_app(app) if isinstance(app, str) else app
-    return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings, "seeds": seeds}), app)
+    if seeds or not is_in_job():  # a job's variables name its mesh
+        settings["seeds"] = seeds
+    return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings}), app)
 
 
 async def _start(config: Config, app: App | None) -> Node:

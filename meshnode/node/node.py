@@ -33,9 +33,10 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
+from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.store import default_url
 from meshnode.evaluation.store.runs import is_generated_id, runs_in_mesh
-from meshnode.mesh import Member, MemberChange
+from meshnode.mesh import Member, MemberChange, Mesh
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
 from meshnode.node.components import NodeComponents
@@ -46,18 +47,21 @@ from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
+from meshnode.node.job_client import job_code
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.optimisation.optimizer import run_optimisation
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.promotion import Programs
 from meshnode.optimisation.request import optimisation_request
 from meshnode.programs.app import check_app
+from meshnode.programs.tasks.run_code import RunCode, stored_code
 from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
 from meshnode.state.replication.voter_report import describe_votes
 from meshnode.workers.deploy.initial_app import load_accepted
+from meshnode.workers.deploy.pinning import deployed_code
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
@@ -111,6 +115,7 @@ class Node:
         self.programs = Programs(self.mesh, lambda: self.app, self._task_timeout)  # promotion and single calls
         self.active_evaluations = ActiveEvaluations()
         self._failed_writes = failed_writes.FailedWrites()
+        self._job_code: RunCode | None = None
         self._parts: NodeComponents | None = None
         self._stack: AsyncExitStack | None = None
         self._serving = self._joined = False
@@ -148,6 +153,8 @@ class Node:
             await self._parts.join()
             self.dispatch.admit = None
             await self._parts.register_variables()
+            if self.config.role == "client":
+                self._job_code = await job_code(self.mesh, self.app)
         except BaseException:
             await self._stack.aclose()
             raise
@@ -422,7 +429,8 @@ class Node:
             self._run_scope(f"evaluate {program}"),
         ):
             request = replace(request, on_progress=note)
-            return await run_evaluation(self.mesh, program, examples, request, Pins(self.mesh, self.variables))
+            mesh = await self._mesh_for_run(program)
+            return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def optimize(
         self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
@@ -436,7 +444,8 @@ class Node:
         """
         request = optimisation_request(program, await self._completed(program, options))
         with self._run_scope(f"optimize {program}"):
-            return await run_optimisation(self.mesh, program, examples, request, Pins(self.mesh, self.variables))
+            mesh = await self._mesh_for_run(program)
+            return await run_optimisation(mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""
@@ -446,6 +455,17 @@ class Node:
                 "program by `ecosystems.call`"
             )
         return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
+
+    @property
+    def app_mesh(self) -> Mesh:
+        """The mesh for this process's app. Inside a job, hosts run that app from the job's files."""
+        return view_for(self.mesh, self._job_code, self.app.offered if self.app is not None else ())
+
+    async def _mesh_for_run(self, program: str) -> Mesh:
+        """Return the view of the mesh in which a run keeps the code that it starts with."""
+        if self._job_code is not None and self.app is not None and program in self.app.offered:
+            return self.app_mesh
+        return view_for(self.mesh, stored_code.get() or await deployed_code(self.mesh, program), [program])
 
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
         """Add this node's defaults to a run's options, and resolve the name of a run to resume as the mesh does."""

@@ -19,13 +19,16 @@ from meshnode.core.tracing import SpanRecorder, await_within, within
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
+from meshnode.node.code_pools import Workers
+from meshnode.node.run_workers import RunWorkers
+from meshnode.programs.app import App
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.lanes import lane_suffix
 from meshnode.programs.tasks.model_requests import task_requests
 from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
-from meshnode.usage import Use
+from meshnode.usage import Tally, Use
 from meshnode.workers.deploy.build_check import check_builds
 from meshnode.workers.deploy.initial_app import PendingApp
 from meshnode.workers.deploy.receiver import AppReceiver, open_app_store
@@ -37,7 +40,6 @@ from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
-    from meshnode.programs.app import App
 
 log = structlog.get_logger("meshnode.work")
 
@@ -63,6 +65,9 @@ class TaskService:
         self._app_store = open_app_store(config)
         self._folder = self._app_store.folder if self._app_store is not None else None
         self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
+        self._host: ProcessHost | None = None  # the pool's, if it is one of them
+        self._run_workers = RunWorkers(config, mesh, self._app_store, self._start_beside)
+        self._models = Tally()  # of all pools
         self._receiver = AppReceiver(mesh, self._app_store, self._load_from, self._folders, self._check_builds)
         self._receiver.serve()
         self._mesh = mesh
@@ -97,6 +102,7 @@ class TaskService:
         programs when a reload changes them.
         """
         self._load, self._environment, self._offer = load, environment, offer
+        self._run_workers.environment = environment
         if self._offers and not self._is_awaited():
             await self._started()
 
@@ -112,9 +118,14 @@ class TaskService:
 
     def advertise(self) -> None:
         """Advertise the current load, and the programs and app version if they changed."""
-        if self._load is None or not self._offers or self._pool is None:
+        if self._load is None:
             return
-        self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken)
+        beside = sum(pool.busy for pool in self._run_workers.pools.pools)
+        if not self._offers or self._pool is None:
+            if self._config.accept_apps is not None:  # it has slots for shipped code
+                self._load(0 if self._withdrawn else self.workers * self._config.worker_threads, beside)
+            return
+        self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken + beside)
         if self._pool.programs() != self._offered:
             self._offered = self._pool.programs()
             if self._offer is not None:
@@ -140,47 +151,45 @@ class TaskService:
         return Reloaded(pool.version, sorted(pool.programs()))
 
     async def _load_from(self, folder: Path | None) -> Reloaded:
-        """Switch to the app in a folder, rolling back if it does not load. None is the local app, if there is one."""
-        before = self._folder
-        self._set_folder(folder)
+        """Switch to the app in a folder, unless it does not load. None is the local app, if there is one.
+
+        The replaced workers finish their tasks, and go on serving the runs that started with their code.
+        """
+        assert self._app is not None, "a node that accepts apps must have an app or a placeholder"
+        host, workers = ProcessHost(self._app.location or "", self._environment, folder=folder), None
         try:
-            if self._pool is None:
-                await self._started()
-            else:
-                await self._pool.reload()
-        except BaseException as error:
-            if folder is None and isinstance(error, AppError):
-                log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
-                await self._unload()
-                return Reloaded("", [])
-            self._set_folder(before)
-            raise
+            workers = await self._start_workers(self._app, host)
+        except AppError as error:
+            if folder is not None:
+                raise
+            log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
+        before, old_host, old_pool, old_pushing = self._folder, self._host, self._pool, self._pushing
+        if old_host is not None:
+            self._hosts.discard(old_host)
+        self._set_folder(folder)
+        if workers is None:
+            self._unload()
+        else:
+            self._hosts.add(host)
+            self._host, self._pool, self._pushing = host, workers.pool, workers.pushing
         self.advertise()
-        assert self._pool is not None, "the pool must be started first"
-        return Reloaded(self._pool.version, sorted(self._pool.programs()))
+        if old_host is not None and old_pool is not None:
+            await self._run_workers.retire(before, old_host, Workers(old_pool, old_pushing))
+        return Reloaded("", []) if workers is None else Reloaded(workers.pool.version, sorted(workers.pool.programs()))
 
     async def _check_builds(self, folder: Path) -> None:
         assert self._app is not None, "a node that accepts apps must have an app or a placeholder"
         host = ProcessHost(self._app.location or "", self._environment, folder=folder)
         await check_builds(self._mesh, self._app, host)
 
-    async def _unload(self) -> None:
-        """Stop offering programs, and close the pool once its tasks have finished."""
-        pool, self._pool, self._starting = self._pool, None, None
+    def _unload(self) -> None:
+        """Stop offering programs."""
+        self._host = self._pool = self._pushing = self._starting = None
         self._app = PendingApp(self._config.app or "")
         self._offered, self._version = frozenset(), ""
-        if self._pushing is not None:
-            self._pushing.stop()
-            self._pushing = None
-        if self._load is not None and self._offer is not None and self._on_version is not None:
-            self._load(0, 0)
+        if self._offer is not None and self._on_version is not None:
             self._offer(())
             self._on_version("")
-        if pool is not None:
-            try:
-                await pool.drain(self._config.drain_timeout_s)
-            finally:
-                await pool.close()
 
     def _set_folder(self, folder: Path | None) -> None:
         self._folder = folder
@@ -188,7 +197,7 @@ class TaskService:
             host.folder = folder
 
     def _folders(self) -> set[Path]:
-        return {folder for host in self._hosts for folder in host.folders()}
+        return {folder for host in self._hosts for folder in host.folders()} | self._run_workers.folders()
 
     def new_host(self) -> ProcessHost | None:
         """Return a worker host that follows pushed apps, or None if pushes are disabled."""
@@ -222,9 +231,8 @@ class TaskService:
             self._resizing = asyncio.get_running_loop().create_task(self._resize())
 
     async def _resize(self) -> None:
-        assert self._pool is not None, "requires `may_resize`"
         had = 0
-        while had != self.workers:  # it may have changed while waiting for a reload
+        while self._pool is not None and had != self.workers:  # it may have changed while waiting for a reload
             had = self.workers
             try:
                 await self._pool.resize(had)
@@ -233,6 +241,13 @@ class TaskService:
 
     async def run(self, message: RunTask, caller: Caller) -> TaskReply:
         """Run one task. See `RunTask` for errors."""
+        if message.code is not None:
+            beside = self._run_workers.select(message.code, caller.peer, self._folder, self._pool)
+            if beside is not None:
+                async with beside as workers:
+                    if workers.pushing is not None:
+                        await workers.pushing.prepare(message.after, is_required=True)
+                    return await self._run_in(workers.pool, message, caller)
         # A client runs its current declarations; a node runs those it advertised.
         is_live = self._app is not None and (self._runs_own or not self._offers)
         programs = self._app.offered if self._app is not None and is_live else self._offered
@@ -244,6 +259,9 @@ class TaskService:
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
                 await pushing.prepare(message.after, is_required=self.needs_variables)
+        return await self._run_in(pool, message, caller)
+
+    async def _run_in(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
         span = None if self._spans is None else self._spans.begin(f"task {message.program}")
         task = Task(
             program=message.program,
@@ -279,8 +297,11 @@ class TaskService:
         return replace(result, version=pool.version_of(result.worker))
 
     def _has_delayed_tasks(self, message: HasDelayedTasks, _: Caller) -> bool:
-        has_queue = self._pool is not None and self._pool.busy > self._pool.slots
-        return has_queue or time.monotonic() - task_requests.last_wait_at < message.within_s
+        is_waiting = self._run_workers.pools.is_starting or any(pool.busy > pool.slots for pool in self._pools())
+        return is_waiting or time.monotonic() - task_requests.last_wait_at < message.within_s
+
+    def _pools(self) -> list[WorkerPool]:
+        return [*([] if self._pool is None else [self._pool]), *self._run_workers.pools.pools]
 
     def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
         if self._app is None and self._config.role == "client":
@@ -353,7 +374,7 @@ class TaskService:
 
     def models(self) -> list[dict[str, Any]]:
         """Return the cumulative model usage of this node's programs."""
-        return self._pool.models.describe() if self._pool is not None else []
+        return self._models.describe()
 
     def withdraw(self) -> None:
         """Advertise no slots: peers send no more tasks, but keep waiting for those that run here."""
@@ -362,12 +383,12 @@ class TaskService:
 
     async def drain(self, timeout_s: float) -> None:
         """Stop accepting tasks and wait for the running ones."""
-        if self._pool is not None:
-            await self._pool.drain(timeout_s)
+        await asyncio.gather(*(pool.drain(timeout_s) for pool in self._pools()))
 
     async def close(self) -> None:
         """Stop the workers."""
         await self._receiver.close()
+        await self._run_workers.pools.close()
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
                 pushing.stop()
@@ -389,27 +410,45 @@ class TaskService:
 
     async def _open(self) -> WorkerPool:
         assert self._app is not None
+        self._host = self.new_host()
+        workers = await self._start_workers(self._app, self._host)
+        self._pool, self._pushing = workers.pool, workers.pushing
+        return workers.pool
+
+    def _is_client(self, node_id: str) -> bool:
+        return any(one.node_id == node_id and one.role == "client" for one in self._mesh.members())
+
+    async def _start_beside(self, host: ProcessHost) -> Workers:
+        return await self._start_workers(App(), host)
+
+    async def _start_workers(self, app: App, host: ProcessHost | None) -> Workers:
+        async def on_tool_call(name: str, args: dict[str, Any], task: Task) -> Any:
+            # A node's tools are those of its current app, so other code uses its own unless a client owns the session.
+            if pool is self._pool or self._is_client(task.caller):
+                return await self._tools.route(name, args, task)
+            return await pool.call_tool(name, args, timeout_s=task.timeout_s)
+
         memory_mb = self._config.worker_memory_mb
         pool = WorkerPool(
-            self._app,
-            workers=self._config.workers,
+            app,
+            workers=self.workers,
             threads=self._config.worker_threads,
             limits=Limits(memory_limit_bytes=memory_mb * 2**20 if memory_mb else None),
-            on_tool_call=self._tools.route,
+            on_tool_call=on_tool_call,
             on_change=self.advertise,
-            host=self.new_host(),
+            host=host,
             environment=self._environment,
         )
+        pool.models = self._models
         pool.unbuilt.is_logged = not _runs_own_tasks(self._config)
         try:
             await pool.start()
         except BaseException:
             await pool.close()
             raise
-        self._pool = pool
-        if self._variables is not None:
-            self._pushing = VariablePusher(self._variables, self._read_variables, pool.set_variables)
-        return pool
+        if self._variables is None:
+            return Workers(pool, None)
+        return Workers(pool, VariablePusher(self._variables, self._read_variables, pool.set_variables))
 
 
 def _runs_own_tasks(config: Config) -> bool:

@@ -17,3 +17,13 @@ def refuse_while_loading(what: str) -> None:
             f"{Path(loading_files[-1]).name} would {what} each time that a worker loads it; "
             'move its top-level code under `if __name__ == "__main__":`'
         )
+
+
+def is_unguarded(location: str) -> bool:
+    """Whether the app is a script that would connect to a mesh again on every import."""
+    file = Path(location.rpartition(":")[0])
+    try:
+        source = file.read_text(errors="replace") if file.suffix == ".py" else ""
+    except OSError:
+        return False
+    return ("connect(" in source or "Node(" in source) and "__main__" not in source

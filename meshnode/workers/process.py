@@ -19,7 +19,6 @@ import signal
 import sys
 import threading
 import time
-from pathlib import Path
 from typing import NoReturn
 
 import zmq
@@ -32,6 +31,7 @@ from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import AppError
 from meshnode.programs.adapters import run_worker_start_hooks
 from meshnode.programs.app import load_app
+from meshnode.programs.import_guard import is_unguarded
 from meshnode.workers.code_version import loaded_version
 from meshnode.workers.output_capture import WorkerOutput
 from meshnode.workers.protocol import (
@@ -88,7 +88,7 @@ def main(arguments: list[str]) -> NoReturn:
             app = load_app(begin.location)
     except BaseException as error:
         text = str(error) if isinstance(error, AppError) else f"app {begin.location!r}: {one_line(error)}"
-        if "__main__" not in text and _is_unguarded(begin.location):
+        if "__main__" not in text and is_unguarded(begin.location):
             text += '; move its top-level code under `if __name__ == "__main__":`'
         if error.__cause__ is not None:
             sys.stderr.write(user_traceback(error.__cause__))
@@ -157,16 +157,6 @@ class _Link:
         if os.getppid() != self._parent:
             os.killpg(0, signal.SIGKILL)
         self._loop.call_at(next_aligned_time(self._loop, PARENT_CHECK_S), self._check_parent)
-
-
-def _is_unguarded(location: str) -> bool:
-    """Whether the app is a script that would connect to a mesh again on every import."""
-    file = Path(location.rpartition(":")[0])
-    try:
-        source = file.read_text(errors="replace") if file.suffix == ".py" else ""
-    except OSError:
-        return False
-    return ("connect(" in source or "Node(" in source) and "__main__" not in source
 
 
 def _survive_sigterm() -> None:

@@ -8,6 +8,7 @@ from meshnode.mesh import ChannelName, Request
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError as TaskError
 from meshnode.programs.tasks.result import TaskReply as TaskReply
+from meshnode.programs.tasks.run_code import RunCode
 
 
 class RunTask(Request[TaskReply], array_like=True, frozen=True):
@@ -26,6 +27,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     options: set by evaluations, whose tasks are also observed.
     user: who pays for the program's model requests.
     lane: the optimisation lane of the task's candidate; see `meshnode.programs.tasks.lanes`.
+    code: the shipped project or the app version to run it in; None for the node's current app.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
     (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
@@ -50,6 +52,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True):
     user: str = ""
     options: TaskOptions | None = None
     lane: int | None = None
+    code: RunCode | None = None
 
 
 class HasDelayedTasks(Request[bool], array_like=True, frozen=True):

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from channels.transport import ChannelName
+from consensus.machines.runs import UNFINISHED
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.workers.deploy.app_store import AppStore, Deployment, FileChanges
@@ -182,7 +183,7 @@ class AppReceiver:
                 await check(folder)
             reloaded = await self._load(folder)
             try:
-                await asyncio.to_thread(store.switch, deployment)
+                await asyncio.to_thread(store.switch, deployment, self._resumable_runs())
             except MeshError:
                 await self._load(before)
                 raise
@@ -195,6 +196,9 @@ class AppReceiver:
             folder=folder and folder.name,
         )
         return DeployResult(reloaded.version, reloaded.programs, changes)
+
+    def _resumable_runs(self) -> list[str]:
+        return [one.run_id for one in self._mesh.state.machine.runs if one.status in (*UNFINISHED, "failed")]
 
     async def close(self) -> None:
         """Cancel any deployment in progress and unlock the store."""

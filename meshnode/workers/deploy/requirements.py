@@ -24,7 +24,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from meshnode.errors import AppError
 
 _INLINE_METADATA = re.compile(r"(?m)^# /// script$\s((?:^#(?: .*)?$\s)+?)^# ///$")
-_IMPORTS_MESHNODE = re.compile(r"""(?m)(?:^|")\s*(?:import|from) meshnode\b""")
+_IMPORTS_MESHNODE = re.compile(r"""(?m)(?:^|")\s*(?:import (?:[\w. ]+, *)*|from )meshnode\b""")
 _MESHNODE_EXTRAS = re.compile(r"(?i)(?<![\w.-])meshnode *\[([\w, -]+)\]")
 _PACKAGE_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 _PUBLIC_INDEX = "https://pypi.org/simple"

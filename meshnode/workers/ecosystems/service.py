@@ -176,7 +176,7 @@ class Ecosystems:
     async def run(self, task: RunTask, caller: Caller) -> TaskReply:
         """Run an ecosystem task, or delegate any other task to the task service."""
         group = self._work.ecosystems.get(task.program)
-        if group is None:
+        if group is None or (task.code is not None and task.code.is_shipped):
             return await self._work.run(task, caller)
         await self._hosting.follow(group, self._mesh.me)  # a client runs its own app if nobody else does
         if self._pushing is not None:

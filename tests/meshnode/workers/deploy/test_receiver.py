@@ -1,6 +1,7 @@
 """Receiving pushes: preconditions, load failures and rollback."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +18,8 @@ CALLER = Caller("a" * 32, 0.0)
 
 class Host:
     """A receiver with fake dependencies; `loads` stands in for loading an app."""
+
+    state = SimpleNamespace(machine=SimpleNamespace(runs=()))
 
     def __init__(self, store):
         self.answers = {}
@@ -106,7 +109,7 @@ async def test_an_app_that_does_not_load_leaves_everything_as_it_was(host, tmp_p
 async def test_workers_roll_back_on_a_disk_error(host, monkeypatch):
     await host.ask(app("1"))
 
-    def full(self, arrived):
+    def full(self, *_unused):
         raise MeshError("no space")
 
     monkeypatch.setattr(AppStore, "switch", full)

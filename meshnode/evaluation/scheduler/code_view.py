@@ -1,0 +1,57 @@
+"""A view of the mesh in which members offer the programs of one run's code, and tasks name that code.
+
+Schedulers work on the view as on any mesh, so they know nothing of projects or versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Iterable
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.mesh import Member, MemberChange, Mesh, Request
+from meshnode.programs.tasks.run_code import RunCode
+
+
+def view_for(mesh: Mesh, code: RunCode | None, programs: Iterable[str]) -> Mesh:
+    """Return the mesh as it looks to a run of these programs from this code."""
+    return mesh if code is None else cast("Mesh", _CodeView(mesh, code, frozenset(programs)))
+
+
+class _CodeView:
+    def __init__(self, mesh: Mesh, code: RunCode, programs: frozenset[str]) -> None:
+        self._mesh = mesh
+        self._code = code
+        self._programs = programs
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._mesh, name)
+
+    @property
+    def me(self) -> Member:
+        return self._seen(self._mesh.me)
+
+    def members(self) -> list[Member]:
+        return [self._seen(member) for member in self._mesh.members()]
+
+    def watch(self) -> AsyncIterator[MemberChange]:
+        changes = self._mesh.watch()  # subscribes now, not at the first iteration
+        return (MemberChange(self._seen(change.member), change.before) async for change in changes)
+
+    def request(self, peer: str, message: Request[Any], *, timeout_s: float = 30.0) -> Awaitable[Any]:
+        if isinstance(message, RunTask):
+            # A job pays for all of its tasks' model requests.
+            run_id = self._code.run if self._code.is_job else message.run_id
+            code = replace(self._code, hosts=(peer,) if peer in self._code.hosts else ())
+            message = replace(message, code=code, run_id=run_id)
+        return self._mesh.request(peer, message, timeout_s=timeout_s)
+
+    def _seen(self, member: Member) -> Member:
+        if not self._code.is_shipped:
+            is_pinned = member.node_id in self._code.hosts
+            return replace(member, programs=member.programs | self._programs) if is_pinned else member
+        if member.accepts_apps:
+            return replace(member, programs=self._programs, app="")
+        return replace(member, programs=frozenset(), slots=0, app="")

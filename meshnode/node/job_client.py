@@ -1,0 +1,38 @@
+"""A client that runs inside a job: it finds the job's mesh, and has hosts run its app from the job's files."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE
+from meshnode.mesh import Mesh
+from meshnode.programs.app import App
+from meshnode.programs.import_guard import is_unguarded
+from meshnode.programs.tasks.run_code import RunCode
+
+
+def is_in_job() -> bool:
+    """Whether this process belongs to a job."""
+    return JOB_VARIABLE in os.environ
+
+
+async def job_code(mesh: Mesh, app: App | None) -> RunCode | None:
+    """Return the code of an app inside a job. None: hosts cannot load it, or this mesh does not store the job."""
+    if not is_in_job() or app is None or (location := _location_in_job(app)) is None:
+        return None
+    run_id = os.environ[JOB_VARIABLE]
+    if not any(member.accepts_apps for member in mesh.members()):
+        return None
+    await mesh.state.barrier("linearizable")
+    return None if mesh.state.machine.runs.get(run_id) is None else RunCode(location, run=run_id)
+
+
+def _location_in_job(app: App) -> str | None:
+    if app.location is None or is_unguarded(app.location):
+        return None
+    module, _, attribute = app.location.rpartition(":")
+    if not module.endswith(".py"):
+        return app.location
+    file, folder = Path(module).resolve(), Path(os.environ[FOLDER_VARIABLE]).resolve()
+    return f"{file.relative_to(folder)}:{attribute}" if file.is_relative_to(folder) else None
