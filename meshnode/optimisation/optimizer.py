@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Unpack
 from uuid import uuid4
 
@@ -36,7 +37,8 @@ from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.request import OptimisationRequest, optimisation_request, prepare
-from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+from meshnode.optimisation.results import OptimisationProgress, OptimisationResult, best_state
+from meshnode.optimisation.running_trials import RunningTrials
 from meshnode.optimisation.search_space import Candidate, Space, Trial, best_of, digest
 from meshnode.optimisation.strategies import Strategy
 from meshnode.recovery import Reason, Severity, category_of_name
@@ -98,6 +100,7 @@ class Optimizer:
         self._scores: dict[str, Trial] = {}  # by the state's digest
         self._good_examples = GoodExamples()
         self._evaluated = 0
+        self._running = RunningTrials(self._report)
         self._run_id = uuid4().hex if history is None else history.run_id  # one account for all trials
         self._spent: Spent | None = None
         self._budget_error: BudgetUsedUp | None = None
@@ -259,7 +262,10 @@ class Optimizer:
             if row.error is not None and not failures:
                 failures.append(row)
 
-        evaluation = Evaluation(self._mesh, self._program, over, settings, on_row=on_row, run=journal)
+        watch = partial(self._running.update, number) if plan.wait_out_outages else None
+        evaluation = Evaluation(
+            self._mesh, self._program, over, settings, on_row=on_row, on_progress=watch, run=journal
+        )
         try:
             result = await evaluation.run()
         except BudgetUsedUp as error:  # not raised yet, so that other trials keep the rows that they paid for
@@ -279,6 +285,7 @@ class Optimizer:
             )
         finally:
             self._spent = evaluation.result().spent or self._spent
+            self._running.remove(number)
         self._evaluated += result.examples - result.resumed
         why = failures[0].error if failures else None
         description = f"{why.type}: {why.message}" if why is not None else ""
@@ -294,6 +301,7 @@ class Optimizer:
             failed=result.failed,
             demos=self._solved(over, result) if candidate.collect else [],
             error=description,
+            failures=result.failures,
         )
 
     def _examples_of(self, candidate: Candidate) -> Sequence[Mapping[str, Any]]:
@@ -322,21 +330,20 @@ class Optimizer:
         return any(trial.number == 0 for trial in self.done)
 
     def _report(self) -> None:
-        if self._on_progress is not None and self._has_base():
-            so_far = self.result()
-            self._on_progress(
-                OptimisationProgress(
-                    done=len(self.done),
-                    budget=self._plan.max_trials,
-                    best=so_far.best,
-                    score=so_far.score,
-                    base_score=so_far.base_score,
-                    evaluated=self._evaluated,
-                    seconds=so_far.seconds,
-                    run=so_far.run,
-                    spent=so_far.spent,
-                )
+        best = best_state(self.done)
+        if self._on_progress is not None and (best is not None or self._plan.wait_out_outages):
+            progress = OptimisationProgress(
+                done=len(self.done),
+                budget=self._plan.max_trials,
+                best=0 if best is None else best.best,
+                score=0.0 if best is None else best.score,
+                base_score=0.0 if best is None else best.base_score,
+                evaluated=self._evaluated,
+                seconds=asyncio.get_running_loop().time() - self._started,
+                run=None if self._history is None else self._history.run_id,
+                spent=self._spent,
             )
+            self._on_progress(self._running.add_to(progress, self.done))
 
 
 def _state_of(candidate: Candidate) -> bytes | None:
