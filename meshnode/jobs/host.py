@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import structlog
 
 from consensus.machines.runs import ACTIVE, Copy, RunRecord
+from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.detached.placement import Placement, can_run_code
@@ -52,6 +53,7 @@ class JobHost:
         await self._wait_for_slot(record, (await job.spec()).tags, writer, live)
         self._slots.occupy(record.run_id)
         try:
+            await apply_budget(self._mesh, record, writer)
             execution = Execution(self._site(), record.run_id, writer, live)
             await execution.run(is_stopped_by_user=lambda: self._is_inactive(record.run_id))
         finally:

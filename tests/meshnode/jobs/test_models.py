@@ -1,0 +1,56 @@
+"""Model requests of submitted jobs: the budget, and replay after the host is lost."""
+
+import json
+
+from meshnode.evaluation.budget import spent_on
+from meshnode.server.gateway.replay import attempt_gateway
+from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.models.stub import Stub, silence
+from tests.meshnode.server.gateway.replay.conftest import sample
+from tests.waiting import until
+
+#: Each prompt depends on the previous response and on an unseeded random number.
+CHAIN = """
+import json, os, random, urllib.request
+
+texts = [""]
+for _ in range(20):
+    messages = [{"role": "user", "content": f"{texts[-1]} {random.random()}"}]
+    body = json.dumps({"model": "gpt-4o", "max_tokens": 2, "messages": messages}).encode()
+    headers = {"authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
+    request = urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)
+    texts.append(json.load(urllib.request.urlopen(request))["choices"][0]["message"]["content"])
+print(json.dumps(texts[1:]))
+"""
+
+
+async def test_a_job_pauses_at_its_budget_and_resumes_without_paying_again(lab):  # noqa: F811
+    async with Stub(sample) as server:
+        node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
+        job = await lab.submit(node, CHAIN, budget_usd=0.2)
+        await until(lambda: job._record().status not in ("queued", "running"))
+        assert job._record().status == "paused"
+        assert 0 < (await spent_on(node.mesh, job.id)).usd <= 0.2
+        assert "Error" not in await log_of(job)
+        paid = len(server.asked)
+        await job.resume(budget_usd=5)
+        result = await job.wait()
+    assert (result.exit_code, result.replay.replayed, len(server.asked)) == (0, paid, 20)
+
+
+async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_host(lab, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(attempt_gateway, "FINISH_S", 0)  # a real crash would not wait
+    async with Stub(*[sample] * 10, silence, sample) as server:
+        for name in "abc":
+            node = await lab.start(name)
+        secrets = {"OPENAI_API_KEY": "made-up-key-of-the-job", "OPENAI_BASE_URL": server.base}
+        run_id = (await lab.submit(node, CHAIN, secrets=secrets)).id
+        await until(lambda: len(server.asked) == 11)
+        await lab.nodes.crash((await (await node.jobs.get(run_id)).progress()).owner)
+        job = await next(iter(lab.nodes.running.values())).jobs.get(run_id)
+        result = await job.wait()
+    assert (result.exit_code, result.replay.replayed, result.replay.has_diverged) == (0, 10, False)
+    assert len(server.asked) == 21
+    assert server.asked[10].body == server.asked[11].body
+    (output,) = (line for line in (await log_of(job)).splitlines() if line.startswith('["'))
+    assert len(set(json.loads(output))) == 20
