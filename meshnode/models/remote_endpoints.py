@@ -215,7 +215,9 @@ class RemoteEndpoints:
 
         It ends when the model is offered again, or when a node of the same name is back without it.
         """
-        for offered in (model, *(vendor.wildcard for vendor in vendors_for(model))) if self._lost else ():
+        if not self._lost:
+            return ""
+        for offered in (model, *(vendor.wildcard for vendor in vendors_for(model) if vendor.serves(model, None))):
             if (name := self._lost.get(offered)) in self._names().values():
                 del self._lost[offered]
             elif name is not None:

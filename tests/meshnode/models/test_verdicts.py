@@ -150,7 +150,7 @@ def test_crash_of_the_only_host_is_an_outage_until_the_model_returns() -> None:
         with pytest.raises(Unreachable, match=r"box, the only node .* is down"):
             await dispatcher.ask(call("{}"))
         assert 10 < asyncio.get_running_loop().time() <= 20
-        assert "box" in peers.absence("openai/gpt-5")
+        assert "box" in peers.absence("gpt-5")
         assert not peers.absence("anthropic/claude-opus-5")
         peers.merge("2", [Offer("m", 1)])
         assert not peers.absence("m")
