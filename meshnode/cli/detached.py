@@ -74,7 +74,7 @@ def submit_detached(
     """
     from meshnode.cli.eval_run import request_chunks
     from meshnode.cli.http_client import post_lines
-    from meshnode.evaluation.journal import user_at_host
+    from meshnode.evaluation.run_writer import user_at_host
 
     if config is not None and not config.seeds:
         config = _client_of_local_node(config)

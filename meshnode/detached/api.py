@@ -12,6 +12,7 @@ import msgspec
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
 from meshnode.core.text.json_text import from_json
+from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.execution import Engine, execute
 from meshnode.detached.follow_up import RunFollowUp
@@ -33,6 +34,7 @@ from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.store.copies import Delta, Section
 from meshnode.evaluation.store.runs import LAST, Finished
+from meshnode.evaluation.store.trial_rows import TrialRows, best_trial
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.optimisation.history import KIND as OPTIMISATION
@@ -136,6 +138,7 @@ class DetachedRuns:
             raise InvalidInput(
                 f"{self._mesh.me.name} cannot execute a run of the kind {record.spec.kind!r}; upgrade it"
             )
+        await apply_budget(self._mesh, record, writer)
         await self._kinds[record.spec.kind][0](record, writer, live)
 
 
@@ -189,19 +192,25 @@ class RunHandle:
         checkpoints = (await self._read("history", -1)).checkpoints
         return best_state(msgspec.json.decode(checkpoints[0].state, type=list[Trial])) if checkpoints else None
 
-    async def rows(self) -> AsyncIterator[Row]:
-        """Yield the rows stored so far, in input order."""
-        async for finished in self.stored_rows():
+    async def rows(self, *, trial: int | None = None) -> AsyncIterator[Row]:
+        """Yield the rows stored so far, in input order. trial: an optimisation's trial; by default the best one."""
+        async for finished in self.stored_rows(trial=trial):
             yield to_row(finished)
 
-    async def stored_rows(self) -> AsyncIterator[Finished]:
-        """Yield the rows in their stored form, which includes the inputs."""
-        after: int | None = -1
-        while after is not None:
-            page = await self._read("rows", after)
-            for finished in page.rows:
-                yield finished
-            after = page.last
+    async def stored_rows(self, *, trial: int | None = None) -> AsyncIterator[Finished]:
+        """Like `rows`, in their stored form, which includes the inputs."""
+
+        async def page_after(index: int) -> list[Finished]:
+            return (await self._read("rows", index)).rows
+
+        if (
+            trial is None
+            and self._record().spec.kind == OPTIMISATION
+            and (run := (await self._read("history", -1)).run)
+        ):
+            trial = best_trial(run)
+        async for finished in TrialRows(self.id, trial or 0).stream(page_after):
+            yield finished
 
     async def cancel(self) -> None:
         """Cancel the run permanently. Its finished rows are kept."""

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from consensus.machines.runs import RunRecord
 from meshnode.core.text.json_text import to_json
 from meshnode.detached import inputs
-from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.placement import can_run_code
@@ -68,7 +67,6 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
         if progress.spent is not None:
             live.spent_usd = progress.spent.usd
 
-    await apply_budget(mesh, record, writer)
     options = inputs.decode_options((await writer.store.read(run_id, "parts", inputs.OPTIONS - 1)).parts[0])
     runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
     options |= {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}

@@ -23,12 +23,12 @@ from meshnode.detached.shipment import SHIPS_CODE, Shipment
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
-from meshnode.evaluation.journal import user_at_host
 from meshnode.evaluation.metric_results import Metrics, as_list
 from meshnode.evaluation.options import DetachedEvaluateOptions, DetachedOptions, validated
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import PreparedRun, evaluation_request
 from meshnode.evaluation.request import prepare as prepare_evaluation
+from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
 from meshnode.evaluation.store.copies import Delta, Part, fence_of

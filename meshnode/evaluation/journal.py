@@ -14,10 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeAlias, TypeVar
 
-from meshnode.evaluation.request import KIND as KIND
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.evaluation.run_writer import user_at_host as user_at_host
 from meshnode.evaluation.store.runs import Finished
 from meshnode.evaluation.store.trial_rows import TrialRows
 from meshnode.evaluation.stored_row import to_finished, to_row

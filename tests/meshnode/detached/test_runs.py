@@ -153,7 +153,9 @@ async def test_an_optimisation_survives_its_owner(lab: Lab) -> None:
     await until(lambda: lab.count("a") == 20)
     await lab.nodes.running.pop("a").stop()
     lab.gate.set()
-    result = await (await lab.nodes["c"].detached.get("last")).wait()
+    found = await lab.nodes["c"].detached.get("last")
+    result = await found.wait()
+    assert [row.index async for row in found.rows()] == list(range(result.examples)), "those of one trial"
     attached = await lab.nodes["c"].optimize("echo", EXAMPLES, keep=False, **options)
     assert (result.trials, result.evaluated) == (attached.trials, attached.evaluated - 20)
 

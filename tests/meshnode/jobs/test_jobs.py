@@ -9,6 +9,7 @@ from contextlib import closing
 import psutil
 import pytest
 
+from consensus.machines.ledger import NANO
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.detached import ownership
 from meshnode.errors import InvalidInput, MeshError, Unreachable
@@ -174,3 +175,12 @@ async def test_a_job_that_cannot_run_is_rejected_and_leaves_nothing(lab):
     with pytest.raises(InvalidInput, match="no run 'earlier'"):
         await lab.submit(node, reuse="earlier")
     assert not await node.detached.list()
+
+
+async def test_a_jobs_budget_is_in_force_before_its_script_starts(lab):
+    host = await lab.start("host")
+    job = await lab.submit(host, budget_usd=2)
+    await started(job)
+    assert host.mesh.state.machine.ledger.rules(f"run {job.id}").money == 2 * NANO
+    lab.gate.touch()
+    await job.wait()
