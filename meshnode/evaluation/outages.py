@@ -129,6 +129,7 @@ class OutageDetector:
         self._recovered_at = 0
         self._successes = 0
         self._failures = 0
+        self._streak = 0  # failures since the last success or investigation
         self._last_error: TaskError | None = None
         self._has_predicted = False
         self._has_scouted = False
@@ -174,6 +175,7 @@ class OutageDetector:
         """Record an example's success."""
         started = self._running.pop(index)
         self._successes += 1
+        self._streak = 0
         self._attempts.pop(index, None)
         for failure in self._held.values():
             failure.successes += failure.at <= started
@@ -183,6 +185,7 @@ class OutageDetector:
         started = self._running.pop(index)
         self._events += 1
         self._failures += 1
+        self._streak += 1
         self._last_error = error
         self._has_predicted |= stage == "metric"
         if not self._waits:
@@ -212,7 +215,7 @@ class OutageDetector:
                 self._procedure = self._investigate()
                 self._actions.append(Pause())
         elif next(self._procedure, True):
-            self._procedure = None
+            self._procedure, self._streak = None, 0
             while self._backlog:
                 self._start(self._backlog.popleft())
         actions, self._actions = self._actions, []
@@ -234,8 +237,10 @@ class OutageDetector:
                 self._accept(index)
 
     def _is_burst(self) -> bool:
-        """Whether there are enough held failures, and they make up a third of the outcomes since the first."""
+        """Whether enough failures came in a row, or are held and make up a third of the outcomes since the first."""
         count = len(self._held)
+        if count and self._streak >= self._burst:  # slow failures are retried before many are held
+            return True
         return count >= self._burst and 2 * count >= next(iter(self._held.values())).successes
 
     def _needs_investigation(self) -> bool:

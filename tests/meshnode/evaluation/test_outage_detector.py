@@ -108,6 +108,16 @@ def test_outage_of_a_service_that_half_of_the_examples_need_is_waited_out():
     assert not simulate(lambda index, now: REFUSED if index % 2 and 5 < now < 300 else None).failed
 
 
+def test_slow_failures_pause_the_run_although_each_is_retried_before_the_next():
+    detector = OutageDetector(waits=True)
+    detector.good, actions = 1, []
+    for index in range(outages.BURST):
+        detector.add(index)
+        detector.failed(index, SERVER_ERROR, "program", 10 * index)
+        actions = detector.step(10 * index + 5, is_drained=False)
+    assert actions == [Pause()]
+
+
 def test_scattered_bad_examples_are_neither_repeated_nor_probed():
     outcome = simulate(lambda index, _: BAD if index % 20 == 3 else None)
     assert (len(outcome.failed), outcome.runs.total(), outcome.probes) == (10, 200, 0)
