@@ -135,13 +135,13 @@ class PoolSettings(ModelSettings, frozen=True, kw_only=True):
     """Settings of a section that lists several servers or keys. `base`, `key_file` and `key_env` hold the first."""
 
     bases: tuple[str | None, ...]
-    key_files: tuple[str | None, ...]
-    key_envs: tuple[str | None, ...]
+    key_files: tuple[str | None, ...] = ()
+    key_envs: tuple[str | None, ...] = ()
 
     def servers(self) -> list[ModelSettings]:
         """Return the settings of each combination of a server and a key."""
         shared = {field: getattr(self, field) for field in ModelSettings.__struct_fields__}
-        combinations = product(self.bases, self.key_files, self.key_envs)
+        combinations = product(self.bases, self.key_files or [self.key_file], self.key_envs or [self.key_env])
         return [
             replace(ModelSettings(**shared), base=url, key_file=file, key_env=env) for url, file, env in combinations
         ]

@@ -55,7 +55,8 @@ def to_responses(body: Mapping[str, Any]) -> dict[str, Any]:
             payload["tool_choice"] = {"type": "function", "name": choice["function"]["name"]} if is_named else choice
     text = only(body, "verbosity")
     if wanted := body.get("response_format"):
-        text["format"] = {"type": wanted["type"], **(wanted.get("json_schema") or {})}
+        schema = only(wanted.get("json_schema") or {}, "name", "description", "schema", "strict")
+        text["format"] = {"type": wanted["type"], **schema}
     if not all(isinstance(one, str) for one in _stop_sequences(body)):
         raise unsupported("stop", "a value other than a string")
     return {**payload, "text": text} if text else payload
