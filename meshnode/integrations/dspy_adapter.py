@@ -17,10 +17,13 @@ if TYPE_CHECKING:
 
 def install() -> None:
     """Register the `mesh/NAME` provider with DSPy, and the DSPy adapter with meshnode."""
+    from meshnode.integrations import dspy_metering, dspy_upstream
     from meshnode.integrations.dspy_requests import observe_requests
 
     register_placeholder()
     observe_requests()
+    dspy_upstream.install()
+    dspy_metering.install()
     register_adapter(_DspyAdapter())
 
 

@@ -6,7 +6,6 @@ a request. So this wraps `dspy.BaseLM.__call__` and `acall`. Outside an evaluati
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import logging
 from contextvars import ContextVar
@@ -15,6 +14,7 @@ from typing import Any
 import dspy
 
 from meshnode.integrations.dspy_provider import PREFIX
+from meshnode.integrations.dspy_upstream import is_request, readdressed
 from meshnode.programs.tasks.observation import SAMPLING, TaskObserver, current_observer
 
 #: The DSPy setting that takes the observer to DSPy's threads. The "_" prefix keeps it local.
@@ -62,12 +62,12 @@ def _prepare(
     if observer.model and lm.model != PREFIX + observer.model:
         sampling = {name: value for name, value in lm.kwargs.items() if name in SAMPLING}
         lm = _mesh_model(observer.model).copy(cache=lm.cache, **sampling)
-        args = tuple(_readdressed(one, lm.model) for one in args)
-        options = {name: _readdressed(one, lm.model) for name, one in options.items()}
+        args = tuple(readdressed(one, lm.model) for one in args)
+        options = {name: readdressed(one, lm.model) for name, one in options.items()}
     if not observer.cache:
         options = {name: value for name, value in options.items() if name != "cache"}
         lm = lm.copy(cache=False) if lm.cache else lm
-    config = next((one.config for one in (*args, *options.values()) if _is_request(one)), None)
+    config = next((one.config for one in (*args, *options.values()) if is_request(one)), None)
     requested = {name: value for name in SAMPLING if (value := getattr(config, name, None)) not in (None, ())}
     observer.add_request(_name_of(lm), {**lm.kwargs, **options, **requested})
     return lm, args, options
@@ -92,14 +92,6 @@ def _note_truncation(record: logging.LogRecord) -> bool:
 @functools.lru_cache(maxsize=16)  # copies share its connection pool
 def _mesh_model(name: str) -> Any:
     return dspy.LM(PREFIX + name, num_retries=0)
-
-
-def _is_request(value: Any) -> bool:
-    return dataclasses.is_dataclass(value) and hasattr(value, "model") and hasattr(value, "config")
-
-
-def _readdressed(value: Any, model: str) -> Any:
-    return dataclasses.replace(value, model=model) if _is_request(value) else value
 
 
 def _name_of(lm: Any) -> str:

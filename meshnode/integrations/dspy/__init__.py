@@ -7,6 +7,7 @@
     settings             serializes DSPy's settings
     lm_serialization     serializes model names and sampling settings, never endpoints or API keys
     failures             re-raises exceptions at the caller with their type
+    callback_events      records callback events on a node and replays them at the caller
     worker               runs a call on a node and records trace, usage and history
     proxy, link          intercept a forward, send it and replay the result
     forward_scheduler    picks a node for each call

@@ -1,4 +1,4 @@
-"""The only module that accesses private DSPy and LiteLLM APIs.
+"""The only module of this package that accesses private DSPy and LiteLLM APIs; see also `dspy_hooks`.
 
 Any release may rename them, so each feature looks up its names when it starts:
 
@@ -19,6 +19,7 @@ import structlog
 
 import meshnode
 from meshnode.errors import AppError
+from meshnode.integrations.dspy_hooks import EXECUTION
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -53,6 +54,9 @@ ONE_EXAMPLE = Feature(
     ),
 )
 FEATURES = (SHARED_CACHE, USAGE, AHEAD, ONE_EXAMPLE)
+# Without these, DSPy itself cannot call a model or a callback.
+CALLBACKS = Feature("callbacks on remote programs", ("dspy.utils.callback:ACTIVE_CALL_ID", "dspy._vendor.lm15:serde"))
+METERING = Feature("metering of ordinary models", (f"{EXECUTION}:_attempt", f"{EXECUTION}:_aattempt"))
 
 
 class Missing(AppError):
@@ -109,6 +113,17 @@ class _NoUsage:
 
 #: DSPy's class that keeps the usage of a run's calls.
 UsageTracker: Any = use(USAGE)[0] if works(USAGE) else _NoUsage
+
+
+def registered_callbacks() -> tuple[Any, ...]:
+    """Return the process-wide callbacks of `dspy.utils.register_callback`, which DSPy 3.4 lacks."""
+    return getattr(importlib.import_module("dspy.utils.callback"), "_REGISTERED_CALLBACKS", ())
+
+
+def lm_caches(lm: Any) -> frozenset[str]:
+    """Return the attributes in which DSPy caches a model's route, capabilities and connections."""
+    is_dspys = type(lm).__module__.startswith("dspy.")
+    return frozenset(name for name in vars(lm) if is_dspys and name.startswith("_") and not name.endswith("_spec"))
 
 
 def mark_compiled(program: Any) -> None:

@@ -15,7 +15,7 @@ import asyncio
 import copy
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -24,14 +24,13 @@ from typing import Any, TypeVar
 
 import dspy
 import structlog
-from dspy.utils import BaseCallback
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import SESSION_SETTING, current_session
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
 from meshnode.evaluation.scheduler.messages import TaskError
-from meshnode.integrations.dspy import failures, lm_serialization, program_attributes, state
+from meshnode.integrations.dspy import callback_events, failures, lm_serialization, program_attributes, state
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.forward_scheduler import NO_HEDGING, ForwardScheduler
 from meshnode.integrations.dspy.journal import ForwardJournal, key_of
@@ -40,6 +39,7 @@ from meshnode.integrations.dspy.signatures import signature_from_data
 from meshnode.integrations.dspy.structure import (
     classes_of,
     digest,
+    held_models,
     named_predictors,
     plain_attributes,
     submodules,
@@ -157,6 +157,10 @@ class Link:
             check_privileged(module, kwargs)
             classes = classes_of(module)
             more = self._changes(name, module, classes)
+            if handlers := callback_events.inner_handlers(callback_events.global_callbacks()):
+                more["events"] = True
+                observer = next(iter(handlers.values())).partition(".")[0]
+                self._warn_once(f"{observer} receives the events inside {name} after each call, without their timing")
             call = {
                 "args": [encode(value, classes, name=f"argument {index}") for index, value in enumerate(args, 1)],
                 "kwargs": {key: encode(value, classes, name=key) for key, value in kwargs.items()},
@@ -344,6 +348,7 @@ class Link:
     def _finish(self, module: Any, reply: Mapping[str, Any] | None, done: _ForwardResult, key: bytes | None) -> Any:
         if key is not None and self.journal is not None and reply is not None and done.error is None:
             self.journal.keep(key, reply)
+        callback_events.replay(done.events, module, self._models or [])
         done.replay(module)
         if done.error is not None:
             if self.journal is not None:
@@ -401,6 +406,7 @@ class _ForwardResult:
     prediction: Any
     error: Exception | None
     changes: Any = None
+    events: Sequence[Mapping[str, Any]] = ()
 
     def replay(self, module: Any) -> None:
         """Apply the trace, usage, history and attribute changes as a local run would have."""
@@ -418,7 +424,10 @@ class _ForwardResult:
         if self.history and not dspy.settings.disable_history:
             before = list(dspy.settings.caller_modules or [])
             for entry, callers in self.history:
-                lm = next((part.lm for part in reversed([module, *callers]) if getattr(part, "lm", None)), None)
+                own = [part.lm for part in reversed([module, *callers]) if getattr(part, "lm", None)]
+                candidates = [*own, dspy.settings.lm, *held_models(module)]
+                named = [lm for lm in candidates if getattr(lm, "model", None) == entry.get("model")]
+                lm = next(iter(named or own), None)
                 with dspy.context(caller_modules=before + callers):
                     dspy.BaseLM.update_history(lm or dspy.settings.lm or _NULL_HISTORY, {**entry, "response": None})
 
@@ -436,16 +445,20 @@ def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, _ForwardResu
 
 
 def wish_to_see_inside(module: Any) -> str | None:
-    """Return the name of a callback handler that observes a program's internal events, if there is one."""
-    callbacks = [*(dspy.settings.callbacks or []), *getattr(dspy.settings.lm, "callbacks", [])]
-    for part in submodules(module):
-        callbacks += part.callbacks
-    for callback in callbacks:
-        for name, does_nothing in vars(BaseCallback).items():
-            is_inner = name.startswith("on_") and not name.startswith(("on_evaluate", "on_compile"))
-            if is_inner and getattr(type(callback), name, does_nothing) is not does_nothing:
-                return f"{type(callback).__name__}.{name}"
-    return None
+    """Return the name of a callback handler whose events cannot be replayed from a node, if there is one.
+
+    Those are the handlers of a callback set on a module or model, and those of embeddings and code interpreters.
+    """
+    attached = [callback for part in (dspy.settings.lm, *submodules(module)) for callback in _callbacks_of(part)]
+    found = list(callback_events.inner_handlers(attached).values())
+    kinds = callback_events.inner_handlers(callback_events.global_callbacks())
+    if "module" not in kinds:  # a tracer of everything should not keep every program local
+        found += [handler for kind, handler in kinds.items() if kind not in callback_events.KINDS]
+    return next(iter(found), None)
+
+
+def _callbacks_of(part: Any) -> list[Any]:
+    return list(getattr(part, "callbacks", None) or [])
 
 
 def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _ForwardResult:
@@ -470,7 +483,7 @@ def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _Fo
     usage = [(str(model), dict(entry)) for model, entry in reply["usage"]]
     error = None if reply["error"] is None else failures.rebuild(reply["error"], module, classes, near)
     prediction = decode_value(reply["prediction"]) if reply["place"] is None else trace[reply["place"]][2]
-    return _ForwardResult(trace, usage, history, prediction, error, reply.get("changed"))
+    return _ForwardResult(trace, usage, history, prediction, error, reply.get("changed"), reply.get("events", ()))
 
 
 def _new_predictor(signature: Any, classes: Classes) -> Any:

@@ -17,6 +17,7 @@ import dspy
 
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
+from meshnode.integrations.dspy.internals import lm_caches
 from meshnode.programs.isolation.program_copies import register_copied_classes
 from meshnode.programs.isolation.state_diff import GONE, differences, name_of, operation_for, put
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
@@ -86,15 +87,18 @@ def _put_all(module: Any, changes: list[Any], classes: Classes) -> None:
 
 
 def _hidden_from_runs(before: Any, now: Any) -> frozenset[str]:
-    del now
     if isinstance(before, dspy.Predict):
         return _OF_PREDICTORS
-    return _OF_MODULES if isinstance(before, dspy.Module | dspy.BaseLM) else _NONE
+    return _OF_MODULES if isinstance(before, dspy.Module) else _hidden_in_models(before, now)
+
+
+def _hidden_in_models(before: Any, now: Any) -> frozenset[str]:
+    return _OF_MODULES | lm_caches(before) | lm_caches(now) if isinstance(before, dspy.BaseLM) else _NONE
 
 
 def _hidden_from_callers(before: Any, now: Any) -> frozenset[str]:
     if not isinstance(before, dspy.Module):
-        return _OF_MODULES if isinstance(before, dspy.BaseLM) else _NONE
+        return _hidden_in_models(before, now)
     kind: Any = type(before)
     # Ignore attributes that optimizers attach, such as trial logs, if the program's code never refers to them.
     notes = {name for name in vars(now).keys() - vars(before).keys() if name not in _named_in(kind)}

@@ -1,6 +1,6 @@
 """`with mesh.session(run="…")`: persists every remote forward made inside the block, and accounts for its cost.
 
-All requests to mesh models count towards the run: those of forwards on any node, and those of this process, such as an
+All of DSPy's model requests count towards the run: those of forwards on any node, and those of this process, such as an
 optimizer's reflection and proposal calls.
 """
 
@@ -18,8 +18,10 @@ from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
+from meshnode.integrations.dspy_metering import UNPRICED, why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, charging_to
 from meshnode.mesh import Mesh
+from meshnode.models.limits.price_list import find_listed
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -88,15 +90,18 @@ class DspySession:
         """Set the run's budget, and return an exit stack that removes it."""
         stack = AsyncExitStack()
         await stack.enter_async_context(within_budget(mesh, self.run, self._budget_usd))
+        await mesh.state.reach(mesh.state.written_index)  # this process meters its own requests by its replica
         return stack
 
 
 @contextmanager
 def _warning_of_direct_models() -> Iterator[None]:
-    """On exit, warn if DSPy's history shows requests that bypassed the mesh and its budget."""
+    """Warn if the current model escapes the budget, and on exit if DSPy's history shows models without a price."""
     history = dspy.clients.base_lm.GLOBAL_HISTORY
+    if (lm := dspy.settings.lm) is not None and (gap := why_unmetered(lm)):
+        log.warning(f"the budget cannot cover {gap}")
     earlier = {entry.get("uuid") for entry in history}
     yield
     models = {str(entry.get("model")) for entry in list(history) if entry.get("uuid") not in earlier}
-    if direct := sorted(model for model in models if not model.startswith(PREFIX)):
-        log.warning(f"the budget did not cover {', '.join(direct)}; only mesh models count, such as mesh.lm(NAME)")
+    if unpriced := sorted(model for model in models if not model.startswith(PREFIX) and find_listed(model) is None):
+        log.warning(f"the budget did not cover {', '.join(unpriced)}: {UNPRICED}")

@@ -67,6 +67,11 @@ def submodules(module: Any) -> list[Any]:
     return list(named_modules(module).values())
 
 
+def held_models(module: Any) -> list[Any]:
+    """Return the language models that a program's modules hold as attributes, including those of its predictors."""
+    return [value for part in submodules(module) for _, value in _parts(part) if isinstance(value, dspy.BaseLM)]
+
+
 def plain_attributes(module: Any) -> dict[str, Any]:
     """Return the scalar attributes of a program's modules, which are not part of its state."""
     return {

@@ -23,15 +23,17 @@ from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, failures, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
+from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode_lossy
 from meshnode.integrations.dspy.internals import UsageTracker
 from meshnode.integrations.dspy.lm_serialization import as_models, check_sampling, make, make_adapter
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy
-from meshnode.integrations.dspy.structure import classes_of, named_predictors, submodules
+from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors, submodules
 from meshnode.integrations.dspy_provider import PREFIX, SETTING
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 from meshnode.models.gateway_address import running_here
+from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.tasks.observation import current_observer, fact
@@ -41,7 +43,7 @@ REPLY = "mesh.dspy.reply"
 #: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
 PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
 _CALL = {"args", "kwargs", "lm", "adapter", "async", "settings"}
-_OPTIONAL_KEYS = {"held", "own"}  # caller-owned attributes; user-defined DSPy settings
+_OPTIONAL_KEYS = {"held", "own", "events"}  # caller-owned attributes; user-defined DSPy settings; record callbacks
 _MAX_TEXT_CHARS = 200_000  # maximum characters per string in the LM history
 
 
@@ -62,7 +64,12 @@ class ServedProgram:
     ) -> None:
         for predictor in named_predictors(module).values():
             if predictor.lm is not None:
-                predictor.lm = _recorded(predictor.lm.copy())
+                predictor.lm = predictor.lm.copy()
+        if is_worker_process():  # elsewhere the caller shares these objects, and their history
+            for lm in held_models(module):
+                _recorded(lm)
+        for predictor in named_predictors(module).values():
+            _recorded(predictor.lm)
         self._models = models
         self._metrics = metrics
         self._keeps = keeps
@@ -138,7 +145,7 @@ class ServedProgram:
     def _serve(self, call: Any) -> Any:
         if type(call) is not dict or not _CALL <= call.keys() <= _CALL | _OPTIONAL_KEYS:
             raise InvalidInput(
-                f"a call requires {', '.join(sorted(_CALL))}, and may have {' and '.join(sorted(_OPTIONAL_KEYS))}"
+                f"a call requires {', '.join(sorted(_CALL))}, and may have {', '.join(sorted(_OPTIONAL_KEYS))}"
             )
         args, kwargs = decode(call["args"], self._classes), decode(call["kwargs"], self._classes)
         if type(args) is not list or type(kwargs) is not dict:
@@ -156,6 +163,8 @@ class ServedProgram:
                 raise InvalidInput('program attributes can only be sent if the program is declared with keeps="caller"')
             program_attributes.put_all(module, call["held"], self._classes)
         recording = Recording(module, self._classes, None if self._keeps == "worker" else self._before(call))
+        if call.get("events"):
+            recording.events = EventRecorder(module, self._classes)
         if call["async"]:
             return self._serve_async(recording, module.acall(*args, **kwargs), settings)
         with recording.context(settings):
@@ -182,7 +191,7 @@ class ServedProgram:
         return {REPLY: recording.reply()}
 
     def _known_models(self) -> list[Any]:
-        own = [predictor.lm for predictor in named_predictors(self._module).values() if predictor.lm is not None]
+        own = held_models(self._module)
         configured = [dspy.settings.lm] if isinstance(dspy.settings.lm, dspy.LM) else []
         return [*self._models, *own, *configured]
 
@@ -277,10 +286,14 @@ class Recording:
         self._usage = MetricsUsageTracker()
         self._failures = FailureCallback()
         self._history: list[Any] = []
+        self.events: EventRecorder | None = None
 
     def context(self, settings: Mapping[str, Any]) -> Any:
         """Return the DSPy settings under which the run is recorded."""
-        recording = {"usage_tracker": self._usage, "callbacks": _callbacks_with(self._failures), "mesh_recording": self}
+        callbacks = [*_callbacks_with(self._failures), *filter(None, [self.events])]
+        recording = {"usage_tracker": self._usage, "callbacks": callbacks, "mesh_recording": self}
+        if (observer := current_observer.get()) is not None:
+            recording[OBSERVER_SETTING] = observer
         return dspy.context(**settings, trace=self.trace, **recording, **{SETTING: running_here.get()})
 
     @property
@@ -317,6 +330,8 @@ class Recording:
             "history": self._encode_history(),
             "error": failures.describe(self.error, self._module, self._classes) if self.error else None,
         }
+        if self.events is not None:
+            reply["events"] = self.events.events
         if self._before is not None:
             changed, lost = program_attributes.as_data(
                 program_attributes.changed_by_run(self._before, self._module), self._classes

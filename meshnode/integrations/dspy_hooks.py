@@ -1,0 +1,29 @@
+"""Wraps functions of DSPy's model clients, which offer no public hook below the cache or around capabilities."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from meshnode.core.import_hooks import when_imported
+
+EXECUTION = "dspy.clients.execution"
+
+
+def wrap(module: str, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a function with `wrapper(original, …)` wherever DSPy refers to it, once its module is imported.
+
+    Does nothing if this release of DSPy lacks the function; `dspy.internals` lists the names that features need.
+    """
+
+    def replace() -> None:
+        if (original := getattr(sys.modules[module], name, None)) is None:
+            return
+        wrapped = functools.update_wrapper(functools.partial(wrapper, original), original)
+        for loaded_name, loaded in list(sys.modules.items()):
+            if loaded_name.startswith("dspy.") and vars(loaded).get(name) is original:
+                setattr(loaded, name, wrapped)
+
+    when_imported(module, replace)

@@ -1,0 +1,145 @@
+"""Makes DSPy treat `mesh/NAME` as the model behind it, so that the server receives what plain DSPy would send.
+
+DSPy chooses the API format, native tool calls, structured output and reasoning by a model's name. Its planning and
+execution therefore get a stand-in: a copy of the `dspy.LM` with the upstream name, addressed to the gateway. History,
+usage, callbacks and saved programs keep the mesh name.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import re
+from collections.abc import Callable
+from typing import Any
+
+from meshnode.integrations import dspy_provider
+from meshnode.integrations.dspy_hooks import EXECUTION, wrap
+from meshnode.integrations.dspy_provider import PREFIX
+from meshnode.models.upstream_identity import Upstream
+
+#: The attribute of a stand-in that holds the mesh model's name.
+_MESH_NAME = "_mesh_model"
+_OPENAI_MODEL = re.compile(r"(ft:)?(gpt-(?!oss)|chatgpt-|o\d|codex-)")
+
+
+@functools.cache
+def install() -> None:
+    """Install the wrappers, once."""
+    wrap("dspy.clients.capabilities", "_capabilities", _capabilities)
+    wrap("dspy.clients.capabilities", "tool_result_media", _as_stand_in)
+    wrap("dspy.clients.requests", "build_request", _build_request)
+    wrap(EXECUTION, "prepare", _prepare)
+    wrap(EXECUTION, "execute", _execute)
+    wrap(EXECUTION, "aexecute", _execute)
+    wrap(EXECUTION, "_engine", _engine)
+
+
+def is_mesh_model(lm: Any) -> bool:
+    """Return whether a model is a mesh model or its stand-in."""
+    return str(lm.model).startswith(PREFIX) or _MESH_NAME in vars(lm)
+
+
+def plain_name(upstream: Upstream, model_type: str) -> str | None:
+    """Return the name under which plain DSPy calls an upstream, or None if it is an unknown chat server."""
+    if upstream.api == "anthropic":
+        return f"anthropic/{upstream.model}"
+    if upstream.api not in ("openai", "azure"):
+        return None
+    is_openai = _OPENAI_MODEL.match(upstream.model) or model_type == "responses"
+    vendor = upstream.vendor or ("openai" if is_openai else "")
+    return f"{vendor}/{upstream.model}" if vendor else None
+
+
+def readdressed(value: Any, model: str) -> Any:
+    """Return one of DSPy's typed requests with another model name, and any other value unchanged."""
+    return dataclasses.replace(value, model=model) if is_request(value) else value
+
+
+def is_request(value: Any) -> bool:
+    """Return whether a value is one of DSPy's typed requests."""
+    return dataclasses.is_dataclass(value) and hasattr(value, "model") and hasattr(value, "config")
+
+
+def _upstream(lm: Any) -> tuple[str, Upstream] | None:
+    """Return the gateway's base URL and the upstream of a mesh model, if both are known."""
+    if not str(lm.model).startswith(PREFIX) or not isinstance(getattr(lm, "_engine_spec", None), str):
+        return None
+    if lm.model_type == "text" or lm.kwargs.get("api_base") or lm.kwargs.get("base_url"):
+        return None
+    base = dspy_provider.base_of(lm)
+    upstream = dspy_provider.upstream_at(base, lm.model.removeprefix(PREFIX))
+    return None if upstream is None else (base, upstream)
+
+
+def _stand_in(lm: Any) -> Any:
+    """Return the model that DSPy should plan and send with: a stand-in, or else the model itself."""
+    if (found := _upstream(lm)) is None or (name := plain_name(found[1], lm.model_type)) is None:
+        return lm
+    made, mesh_name = copy.copy(lm), lm.model.removeprefix(PREFIX)
+    made.model = name
+    made.kwargs = {**lm.kwargs, "api_base": found[0], "api_key": _key_source(found[0], mesh_name)}
+    setattr(made, _MESH_NAME, mesh_name)
+    return made
+
+
+@functools.cache  # DSPy keeps a connection pool for each key object
+def _key_source(base: str, model: str) -> Callable[[], str]:
+    return functools.partial(dspy_provider.key_at, base, model)
+
+
+def _capabilities(original: Callable[..., Any], lm: Any, *args: Any) -> Any:
+    found = _upstream(lm)
+    if found is None or found[1].api != "gemini":
+        return original(_stand_in(lm), *args)
+    # The gateway translates chat requests for Gemini, so only the model's features carry over.
+    gemini, of_chat = copy.copy(lm), original(lm, *args)
+    gemini.model = f"gemini/{found[1].model}"
+    features = original(gemini, *args)
+    media = {"tool_result_media": of_chat.tool_result_media} if hasattr(of_chat, "tool_result_media") else {}
+    return dataclasses.replace(features, **media)
+
+
+def _as_stand_in(original: Callable[..., Any], lm: Any, *args: Any, **options: Any) -> Any:
+    if (stand_in := _stand_in(lm)) is not lm:
+        args = tuple(readdressed(one, stand_in.model) for one in args)
+    return original(stand_in, *args, **options)
+
+
+def _build_request(original: Callable[..., Any], lm: Any, *args: Any, **options: Any) -> Any:
+    stand_in = _stand_in(lm)
+    request = original(stand_in, *args, **options)
+    return request if stand_in is lm else readdressed(request, lm.model)
+
+
+def _prepare(original: Callable[..., Any], lm: Any, *args: Any, **options: Any) -> Any:
+    if (stand_in := _stand_in(lm)) is lm:
+        return original(lm, *args, **options)
+
+    def renamed(value: Any) -> Any:
+        if type(value) is dict and "request" in value:
+            return {**value, "request": renamed(value["request"])}
+        return readdressed(value, stand_in.model) if getattr(value, "model", None) == lm.model else value
+
+    call = original(stand_in, *map(renamed, args), **options)
+    # DSPy's cache key ignores the endpoint, but two mesh models may serve different weights under one upstream name.
+    key = type(call).key
+    call.key = lambda *key_args: {**key(call, *key_args), "api_key": None, "api_base": None, "mesh_model": lm.model}
+    call.stand_in = stand_in
+    return call
+
+
+def _execute(original: Callable[..., Any], lm: Any, call: Any) -> Any:
+    return original(getattr(call, "stand_in", lm), call)
+
+
+def _engine(original: Callable[..., Any], lm: Any, *args: Any) -> Any:
+    """Resolve the API key for LiteLLM, which gets an engine for each call and cannot take a function."""
+    selected = original(lm, *args)
+    client = getattr(selected[0], "client_options", {})
+    if _MESH_NAME in vars(lm) and callable(client.get("api_key")):
+        client["api_key"] = client["api_key"]()
+        if lm.model.startswith("anthropic/"):  # LiteLLM appends the version itself
+            client["api_base"] = client["api_base"].removesuffix("/v1")
+    return selected

@@ -1,0 +1,69 @@
+"""An ordinary `dspy.LM`, which calls its provider itself, counts towards spend and budgets."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import dspy
+import pytest
+
+import meshnode
+from meshnode.evaluation.budget import spent_on
+from tests.meshnode.integrations.dspy.vendor import USD, Vendor
+
+pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+
+@pytest.fixture(scope="module")
+def vendor() -> Iterator[Vendor]:
+    with contextlib.closing(Vendor()) as serving:
+        yield serving
+
+
+def ordinary(vendor: Vendor, name: str = "gpt-4o", **options: Any) -> Any:
+    vendor.take()
+    return dspy.LM(f"openai/{name}", api_base=vendor.base, api_key="made-up", max_tokens=16, num_retries=0, **options)
+
+
+def spent(mesh: meshnode.BlockingMesh, run: str) -> Any:
+    return mesh._run(spent_on(mesh._node.mesh, run))
+
+
+def test_a_session_pays_for_responses_but_not_for_cache_hits_or_errors(
+    shared_mesh: meshnode.BlockingMesh, vendor: Vendor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lm, run = ordinary(vendor), uuid.uuid4().hex
+    lm(f"before {run}")
+    with shared_mesh.session(run=run, runs=":memory:"):
+        lm(run), lm(run), lm(f"twice {run}", n=2), asyncio.run(lm.acall(f"async {run}"))
+        monkeypatch.setattr(vendor, "status", 400)
+        with pytest.raises(dspy.LMInvalidRequestError):
+            lm(f"refused {run}")
+    found = spent(shared_mesh, run)
+    assert (found.calls, found.usd) == (4, pytest.approx(4 * USD))
+
+
+def test_a_budget_stops_requests_before_they_are_sent(shared_mesh: meshnode.BlockingMesh, vendor: Vendor) -> None:
+    lm = ordinary(vendor, cache=False)
+    session = shared_mesh.session(run=uuid.uuid4().hex, runs=":memory:", budget_usd=3.5 * USD)
+    with session, pytest.raises(dspy.LMBillingError, match="budget"):
+        [lm("Why?") for _ in range(10)]
+    assert 1 <= len(vendor.take()) <= 4
+
+
+def test_a_model_without_a_price_is_counted_and_still_works(shared_mesh: meshnode.BlockingMesh, vendor: Vendor) -> None:
+    lm, run = ordinary(vendor, "homemade", cache=False), uuid.uuid4().hex
+    with shared_mesh.session(run=run, runs=":memory:", budget_usd=1):
+        lm("Why?")
+    assert spent(shared_mesh, run).unpriced_calls == 1
+
+
+def test_requests_of_workers_are_charged_to_the_run(mesh: meshnode.BlockingMesh) -> None:
+    run = uuid.uuid4().hex
+    with mesh.session(run=run, runs=":memory:"):
+        mesh.remote("qa")(question="parse braces")
+    assert spent(mesh, run).calls == 1
