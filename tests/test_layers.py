@@ -47,7 +47,7 @@ DEFERRED = {
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.
-    "meshnode.integrations.dspy_provider": ("structlog",),
+    "meshnode.integrations.dspy_provider": ("structlog", "meshnode.models"),
     "meshnode.evaluation.metrics": ("meshnode.models.worker_client",),
     "meshnode.workers.code_version": ("importlib.metadata",),
     "meshnode.workers.output_capture": ("meshnode.core.logs",),

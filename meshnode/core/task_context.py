@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from meshnode.errors import InvalidInput
 
@@ -39,6 +39,13 @@ SESSION_SETTING = "_mesh_session"
 #: The number of nested tool calls above this code.
 tool_depth: ContextVar[int] = ContextVar("tool_depth", default=0)
 _DEPTH = "tool-depth"
+#: Who a call's model requests are charged to: program, run, task mark and user. Empty names are unknown.
+Owner: TypeAlias = tuple[str, str, str, str]
+NO_OWNER: Owner = ("", "", "", "")
+#: The user of a request that could belong to any of several. It is not a valid name for a key.
+UNKNOWN_USER = "?"
+#: The owner of the call on whose behalf this code calls tools and runs programs.
+call_owner: ContextVar[Owner] = ContextVar("call_owner", default=NO_OWNER)
 #: The run that pays for the model requests of a metric in the caller's process.
 scored_run: ContextVar[str] = ContextVar("scored_run", default="")
 
@@ -92,11 +99,12 @@ async def _stream_at(depth: int, parts: AsyncIterator[Any]) -> AsyncIterator[Any
 class TaskContext:
     """Captures the current session and tool depth for the tasks that a caller submits."""
 
-    __slots__ = ("_depth", "_session")
+    __slots__ = ("_depth", "_session", "_user")
 
     def __init__(self) -> None:
         self._session = current_session.get()
         self._depth = tool_depth.get()
+        self._user = call_owner.get()[3]
 
     async def ready(self) -> None:
         """Wait for recent session writes, so that the first task sees them."""
@@ -105,7 +113,7 @@ class TaskContext:
 
     def task_fields(self) -> dict[str, Any]:
         """Return the context as `RunTask` fields."""
-        session = self._session
+        session, fields = self._session, {"depth": self._depth, **({"user": self._user} if self._user else {})}
         if session is None:
-            return {"depth": self._depth}
-        return {"depth": self._depth, "session": session.key, "variables": session.values()}
+            return fields
+        return {**fields, "session": session.key, "variables": session.values()}

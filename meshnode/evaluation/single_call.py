@@ -47,7 +47,8 @@ class _SingleCall(Evaluation):
     failure: MeshError | None = None
 
     def task(self, send: Send) -> RunTask:
-        return replace(super().task(send), user=self.user)
+        task = super().task(send)
+        return replace(task, user=self.user or task.user)
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         self.app = reply.version

@@ -23,6 +23,7 @@ from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_upstream import is_mesh_model
 from meshnode.models.blocking_api import wait_for
+from meshnode.models.limits.price_list import find_listed
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
 from meshnode.models.request_types import Call, Usage, UsageDetails
 
@@ -40,8 +41,6 @@ def install() -> None:
 
 def why_unmetered(lm: Any) -> str:
     """Return a model's name and the reason that a run's budget cannot limit it, or "" if it can."""
-    from meshnode.models.limits.price_list import find_listed
-
     if is_mesh_model(lm) or isinstance(lm, dspy.utils.DummyLM):
         return ""
     if has_mesh_key(lm):

@@ -23,6 +23,7 @@ from meshnode.core.task_context import scored_run
 from meshnode.errors import ConfigError, MeshError
 from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, running_here, worker_gateway_address
 from meshnode.programs.adapters import is_worker_process
+from meshnode.programs.tasks.ownership import current_owner, likely_owner
 
 if TYPE_CHECKING:
     from meshnode.models.node_services import NodeServices
@@ -134,7 +135,7 @@ def metering_node() -> NodeServices | None:
     """Return the node that meters a direct request made now: a worker's, or a client's while it pays for a run."""
     if is_worker_process():
         return _worker_services()
-    is_paying = named_run() or any(running_here.common())  # programs may also run on this process's threads
+    is_paying = named_run() or current_owner() or any(likely_owner())  # programs may also run on this process's threads
     services = _services.get(_offered[-1].base) if _offered and is_paying else None
     return None if services is None else services()
 
@@ -236,7 +237,7 @@ def current_origin() -> Origin:
 
     from meshnode.models.request_types import Origin
 
-    program, run, mark, user = running_here.get() or dspy.settings.get(SETTING) or running_here.common()
+    program, run, mark, user = running_here.get() or dspy.settings.get(SETTING) or current_owner() or likely_owner()
     program = program or _outermost(dspy.settings.get("caller_modules") or ())
     return Origin(user=user, program=program, run=run or named_run(), mark=mark)
 

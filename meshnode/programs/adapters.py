@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
+from meshnode.programs.isolation.random_generators import track_seeding
+from meshnode.programs.tasks.ownership import follow_threads
+
 if TYPE_CHECKING:
     from meshnode.programs.app import App
 
@@ -63,5 +66,7 @@ def run_worker_start_hooks() -> None:
     """Mark this process as a worker and run the hooks of the adapters registered so far."""
     global _in_worker
     _in_worker = True
+    follow_threads()
+    track_seeding()
     for adapter in _adapters:
         adapter.on_worker_start()

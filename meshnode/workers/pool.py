@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from typing import Any
 from uuid import uuid4
 
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from channels.errors import Fault
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import next_tool_depth
+from meshnode.core.task_context import call_owner, next_tool_depth
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloaded, WorkerCrashed, from_fault
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
@@ -50,6 +51,7 @@ from meshnode.workers.protocol import (
 from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
 from meshnode.workers.timeout_enforcement import TimeoutEnforcer
 from meshnode.workers.tool_calls import OnToolCall, ToolCalls
+from meshnode.workers.user_slots import UserSlots
 
 OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker
 MAX_TOOL_CALLS = 256
@@ -89,6 +91,7 @@ class WorkerPool:
         self._crash_loop_seam = on_crash_loop
         self._on_change = on_change or (lambda: None)
         self._supervisor = WorkerSupervisor(self._host, workers, threads, limits, self, on_ended)
+        self._user_slots = UserSlots(lambda: self.slots)
         self._assignment = Assignment(forgiven=limits.forgiven)
         self._jobs: dict[int, Job] = {}
         self._calls = ToolCalls(on_tool_call or self._own_tool)
@@ -194,6 +197,10 @@ class WorkerPool:
         failed), InvalidInput, Closed. Cancellation cancels an async program, and interrupts a synchronous one soon
         after.
         """
+        async with self._user_slots.holding(task.user) if task.user else nullcontext():
+            return await self._run(task)
+
+    async def _run(self, task: Task) -> TaskReply:
         self._check_serving()
         if not 0 < task.timeout_s <= MAX_TIMEOUT_S:  # also refuses nan
             raise InvalidInput(f"timeout_s must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {task.timeout_s}")
@@ -213,8 +220,7 @@ class WorkerPool:
             self._assign()
             in_line = 0 if self._assignment.runs(job.number) else self._assignment.queued
             reply = await self._outcome(job)
-        task_costs.settle(task.mark, reply.account)
-        return reply if in_line == reply.in_line else replace(reply, in_line=in_line)
+        return replace(reply, in_line=in_line, is_paid=task_costs.settle(task.mark, reply.account))
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
         """Call one of the app's tools in a worker. It takes no slot, so programs waiting for tools cannot deadlock.
@@ -230,7 +236,7 @@ class WorkerPool:
             raise self._overloaded("no worker is free to call a tool", 0.5)
         worker = min(seats, key=calls.count)
         self._numbers += 1
-        message = RunTool(self._numbers, name, packed, timeout_s, next_tool_depth(name))
+        message = RunTool(self._numbers, name, packed, timeout_s, next_tool_depth(name), call_owner.get())
         job = Job(self._numbers, message, self._loop.create_future(), timeout_s, self._loop.time(), worker)
         self._jobs[job.number] = job
         self._supervisor.members[worker].worker.send(message)

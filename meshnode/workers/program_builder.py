@@ -17,8 +17,9 @@ from typing import Any, TypeAlias
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
-from meshnode.programs.adapters import adapter_for
+from meshnode.programs.adapters import adapter_for, is_worker_process
 from meshnode.programs.app import App, Keeps
+from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.referenced_globals import ReferencedGlobals
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
@@ -38,7 +39,7 @@ class Program:
     variables: overrides from its state. own_call: adapts the function to `(inputs, session)`.
     """
 
-    __slots__ = ("call", "is_async", "name", "variables")
+    __slots__ = ("call", "function", "is_async", "keeps", "module_state", "name", "variables")
 
     def __init__(
         self,
@@ -49,6 +50,9 @@ class Program:
         own_call: Callable[[Callable[..., Any]], Callable[[Any, Any], Any]] | None = None,
     ) -> None:
         self.name = name
+        self.function = function
+        self.keeps: Keeps = "nothing"
+        self.module_state: ModuleState | None = None  # only in a worker process, which has globals of its own
         self.variables = variables or {}
         self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             getattr(function, "__call__", None)  # noqa: B004 - an object with an async __call__
@@ -94,6 +98,9 @@ class Programs:
                 declared = self._now(name)
                 reached = _reached_by(declared) if self._app.is_interactive else None
                 program = build(self._app, name, state, self._modules)
+                program.keeps = self._app.keeps.get(name, "nothing")
+                if is_worker_process() and program.keeps != "worker":
+                    program.module_state = ModuleState(declared[0])
                 with self._lock:
                     self._built[key] = program
                     self._declared[name] = declared

@@ -13,6 +13,7 @@ import msgspec
 
 from channels.errors import Fault
 from channels.text import kind_of, with_readable_text
+from meshnode.core.task_context import NO_OWNER, Owner
 from meshnode.core.text.redaction import redacted_message
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.observation import TaskOptions
@@ -85,6 +86,7 @@ class RunTool(msgspec.Struct, array_like=True, frozen=True, tag=3):
     args: bytes
     timeout_s: float
     depth: int = 1
+    owner: Owner = NO_OWNER
 
 
 class Cancel(msgspec.Struct, array_like=True, frozen=True, tag=4):

@@ -27,6 +27,7 @@ from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
+from meshnode.programs.tasks.ownership import begin_call
 from meshnode.programs.tasks.result import TaskError, TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
 from meshnode.state.variable_declarations import variables_here
@@ -371,7 +372,7 @@ class Runner:
     def _call_sync(self, running: _Running, program: Program, inputs: Any, metric: Metric | None) -> FromWorker:
         assert isinstance(running.work, Task)
         prediction, score, error = b"", UNSCORED, None
-        recorder = TaskRecorder(running.work, self._name)
+        recorder = TaskRecorder(running.work, self._name, program)
         _current_job.set(running)
         try:
             session = self._session(running, program)
@@ -389,7 +390,7 @@ class Runner:
 
     async def _run_async(self, running: _Running, program: Program, task: Task) -> None:
         _current_job.set(running)
-        recorder = TaskRecorder(task, self._name)
+        recorder = TaskRecorder(task, self._name, program)
         prediction, score, error = b"", UNSCORED, None
         try:
             try:
@@ -461,6 +462,7 @@ class Runner:
         names = task.program, task.id or task.session, task.mark, task.user
         session = ProgramSession(task.session, task.caller, task.attempt, variables, tools, *names)
         running_here.set(names)
+        begin_call(names)
         _propagate_depth(running)
         return session
 
@@ -497,7 +499,9 @@ class Runner:
 
 
 def _propagate_depth(running: _Running) -> None:
-    """Propagate the job's tool call depth to the calls it makes."""
+    """Propagate the job's tool call depth, and a tool's owner, to the calls it makes."""
+    if isinstance(running.work, RunTool):
+        begin_call(running.work.owner)
     tool_depth.set(running.work.depth)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -12,6 +12,7 @@ from meshnode.account import AccountRecorder
 from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput
 from meshnode.programs.app import App
+from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
 from meshnode.programs.tasks.observation import ObservedVariables, TaskObserver, current_observer
 from meshnode.programs.tasks.result import Observed, Scores, TaskError, TaskReply
 from meshnode.recovery import Reason
@@ -87,7 +88,10 @@ def task_variables(app: App, task: Task, program: Program, shared: Mapping[str, 
 class TaskRecorder:
     """Times and observes the task that runs in the current context."""
 
-    def __init__(self, task: Task, worker: str) -> None:
+    def __init__(self, task: Task, worker: str, program: Program | None = None) -> None:
+        self._program = program
+        self._generators: list[tuple[Any, Any]] = []
+        copied_generators.set(self._generators)
         self._worker = worker
         self._account = AccountRecorder() if task.accounted else None
         self._observer = None if task.options is None else TaskObserver(task.options)
@@ -101,5 +105,28 @@ class TaskRecorder:
             observed = Observed(tuple(observer.facts), observer.truncated > 0, os.environ.get(FILES_VARIABLE, ""))
         account = None if self._account is None else self._account.told()
         return TaskReply(
-            prediction, scored[0], error, seconds, self._worker, account=account, scores=scored[1], observed=observed
+            prediction,
+            scored[0],
+            error,
+            seconds,
+            self._worker,
+            account=account,
+            scores=scored[1],
+            observed=observed,
+            warnings=tuple(self._warnings()),
         )
+
+    def _warnings(self) -> Iterator[str]:
+        """Yield the ways in which the run differed from the same code in one Python process."""
+        if (program := self._program) is None:
+            return
+        if program.module_state is not None and (name := program.module_state.changed()):
+            yield (
+                f"{program.name!r} changes the module-level variable `{name}`, of which each worker has its own copy; "
+                "unless it is only a cache, results may be wrong: run the script as a job, with `meshnode submit`"
+            )
+        if program.keeps != "caller" and has_drawn(self._generators):
+            yield (
+                f"{program.name!r} draws from a random generator that each call copies as it was built, so every call "
+                "draws the same numbers; create the generator in the call, and seed it from the inputs"
+            )

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import tool_depth
+from meshnode.core.task_context import call_owner, tool_depth
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, MeshTimeout
@@ -63,6 +63,7 @@ class ToolCalls:
     async def _answer(self, worker: Worker, task: Task, message: ToolCall) -> None:
         try:
             tool_depth.set(task.depth)
+            call_owner.set((task.program, task.id or task.session, "", task.user))  # a mark is valid on one node only
             async with asyncio.timeout(task.timeout_s):  # a backstop in case the worker is lost
                 value = await self._on_tool_call(message.name, unpack(message.args), task)
             answer = ToolResult(message.call, pack(value, name=f"{message.name}'s value"))

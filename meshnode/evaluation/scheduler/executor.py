@@ -13,8 +13,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Protocol, TypeAlias, cast
+
+import structlog
 
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
@@ -29,6 +31,8 @@ QUERY_TIMEOUT_S = 5.0
 
 #: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
 SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
+
+log = structlog.get_logger("meshnode.evaluation")
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +252,10 @@ class PlanExecutor:
             return self._failed(call, seconds, error)
         except TimeoutError:
             return self._failed(call, seconds, MeshTimeout(f"no answer within {seconds:.0f} s"))
+        for warning in response.warnings:
+            _warn_once(warning)
+        if response.is_paid:
+            self._plan.may_hedge = False
         if host_failure is None:
             return self._plan.answered(send.call, seconds, response.in_line, response.seconds)
         return self._plan.failed_on_host(
@@ -261,3 +269,8 @@ class PlanExecutor:
             self.unable[call.send.node] = error
         ticks = int(error.retry_after_s / self._tick_s) + 1
         return self._plan.failed(call.send.call, failure, error, retry_after_ticks=ticks)
+
+
+@lru_cache(maxsize=256)
+def _warn_once(warning: str) -> None:
+    log.warning(warning)

@@ -122,6 +122,7 @@ class Plan:
         self.sends = 0
         self.retries = 0
         self.hedges = 0
+        self.may_hedge = True  # cleared once an example has cost money, which a hedge would spend twice
         self.unwanted = 0  # results of calls that were already cancelled
 
     @property
@@ -433,7 +434,11 @@ class Plan:
     def _find_late(self) -> None:
         """Queue late calls for hedging. Hedges take priority over new examples, so their share is capped."""
         limits = self._limits
-        if not limits.hedge_factor or len(self._durations) < limits.hedge_samples or self.max_in_flight is not None:
+        if (
+            not (limits.hedge_factor and self.may_hedge)
+            or len(self._durations) < limits.hedge_samples
+            or self.max_in_flight is not None
+        ):
             return  # under a limit, a hedge would only join the same queue
         p95_s = sorted(self._durations)[int(0.95 * (len(self._durations) - 1))]
         late_after = max(limits.hedge_least_ticks, int(limits.hedge_factor * p95_s / limits.tick_s))

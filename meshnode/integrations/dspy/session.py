@@ -90,7 +90,7 @@ class DspySession:
         """Set the run's budget, and return an exit stack that removes it."""
         stack = AsyncExitStack()
         await stack.enter_async_context(within_budget(mesh, self.run, self._budget_usd))
-        await mesh.state.reach(mesh.state.written_index)  # this process meters its own requests by its replica
+        await mesh.state.barrier("linearizable", 5.0)  # this process meters its own requests by its replica
         return stack
 
 

@@ -32,6 +32,7 @@ from typing import Any
 from meshnode.core import user_types
 from meshnode.programs.isolation.bulk_data import ATOMIC, Shape, ShapeCache, copied
 from meshnode.programs.isolation.copy_on_write_arrays import SharedArray, share
+from meshnode.programs.isolation.random_generators import copied_generators, is_unseeded
 
 LARGE = 1024 * 1024  # minimum size in bytes for copy-on-write mapping
 
@@ -212,6 +213,14 @@ class _Copier:
     def copy_by_deepcopy(self, value: Any) -> Any:
         return value if self._only else copy.deepcopy(value, self._memo)
 
+    def copy_generator(self, value: Any) -> Any:
+        if self._only or is_unseeded(value):
+            return value
+        made = copy.deepcopy(value)
+        if not self._maps and (pairs := copied_generators.get()) is not None:
+            pairs.append((value, made))
+        return made
+
     def copy_count(self, value: Any) -> Any:
         return value if self._only else user_types.make(*user_types.take(value) or ("", None))
 
@@ -255,8 +264,9 @@ _BY_TYPE: dict[type, Callable[[_Copier, Any], Any]] = {
     types.MethodType: _Copier.copy_method,
     functools.partial: _Copier.copy_partial,
     itertools.count: _Copier.copy_count,
+    random.Random: _Copier.copy_generator,
     **dict.fromkeys(
-        (OrderedDict, defaultdict, Counter, deque, random.Random, bytearray, io.StringIO, io.BytesIO),
+        (OrderedDict, defaultdict, Counter, deque, bytearray, io.StringIO, io.BytesIO),
         _Copier.copy_by_reduction,
     ),
 }
@@ -270,7 +280,7 @@ def _copier_for(kind: Any, package: str) -> Callable[[_Copier, Any], Any] | None
     if kind.__module__ == "numpy" and kind.__name__ == "ndarray":
         return _Copier.copy_array
     if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
-        return _Copier.copy_by_deepcopy
+        return _Copier.copy_generator
     if issubclass(kind, type | BaseException) or hasattr(kind, "__del__"):
         return None
     is_data = issubclass(kind, tuple(_copied_also)) or user_types.is_data(kind)
@@ -288,6 +298,11 @@ def slots_of(kind: Any) -> list[Any]:
     """Return the slot descriptors of a class and its bases."""
     slots = (slot for base in kind.__mro__ for slot in vars(base).values())
     return [slot for slot in slots if isinstance(slot, types.MemberDescriptorType)]
+
+
+def is_user_module(module: str) -> bool:
+    """Return whether a module is neither part of the standard library nor installed."""
+    return _is_own(module, "")
 
 
 def _is_own(module: str, package: str) -> bool:

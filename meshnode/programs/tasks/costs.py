@@ -28,13 +28,14 @@ class TaskCosts:
         if len(self._tasks) > MAX_TASKS:
             del self._tasks[next(iter(self._tasks))]
 
-    def settle(self, mark: str, account: Account | None) -> None:
-        """Fill in the costs that a finished task's account lacks, and forget the task."""
+    def settle(self, mark: str, account: Account | None) -> bool:
+        """Fill in the costs that a finished task's account lacks, and forget the task. Return whether it cost money."""
         models = self._tasks.pop(mark, {})
         for use in () if account is None else account.uses:
             count, money = models.get(use.model, (0, 0))
             if not use.priced and count >= use.answered > 0:
                 use.priced, use.money = use.answered, money
+        return any(money for _, money in models.values())
 
 
 task_costs = TaskCosts()

@@ -96,6 +96,7 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     requested. in_line: the queue position on arrival; 0 if a slot was free, 1 if not reported. observed: set if
     the task had options. waited_s: the part of `seconds` in which its model requests waited for a limit or a slot.
     has_timed_out: `error` is the task's timeout, which is raised instead if nothing else is known.
+    warnings: how the run differs from plain Python. is_paid: its model requests cost money.
     """
 
     prediction: bytes = b""
@@ -110,3 +111,5 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     observed: Observed | None = None
     waited_s: float = 0.0
     has_timed_out: bool = False
+    warnings: tuple[str, ...] = ()
+    is_paid: bool = False

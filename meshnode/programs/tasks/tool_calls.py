@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 import msgspec
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import next_tool_depth, tool_depth
+from meshnode.core.task_context import NO_OWNER, Owner, call_owner, next_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.mesh import Caller, Mesh, Request
 
@@ -46,11 +46,14 @@ class CallTool(Request[ToolReply], array_like=True, frozen=True):
     args: bytes
     timeout_s: float = 30.0
     depth: int = 1
+    owner: Owner = NO_OWNER
 
 
 async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float) -> Any:
     """Call a tool on a peer, given by name or id. See `CallTool` for errors."""
-    message = CallTool(name, pack(dict(args), name=f"{name}'s arguments"), timeout_s, next_tool_depth(name))
+    message = CallTool(
+        name, pack(dict(args), name=f"{name}'s arguments"), timeout_s, next_tool_depth(name), call_owner.get()
+    )
     reply = await mesh.request(peer, message, timeout_s=timeout_s + ROUND_TRIP_S)
     return unpack(reply.value)
 
@@ -116,5 +119,6 @@ class ToolRouter:
                 f"tool {message.name!r}: arguments must be a mapping by name, not a {type(args).__name__}"
             )
         tool_depth.set(message.depth - 1)
+        call_owner.set(message.owner)
         value = await self._call_own(message.name, args, timeout_s=message.timeout_s)
         return ToolReply(pack(value, name=f"{message.name}'s value"))
