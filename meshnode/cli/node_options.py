@@ -123,7 +123,9 @@ _OPTIONS = (
     ),
     click.option("--otlp", metavar="URL", help="Send spans to this OpenTelemetry collector; requires the otel extra."),
     click.option(
-        "--lm-cache", metavar="SIZE", help="This node's part of the shared response cache, such as 64MiB [0]."
+        "--lm-cache",
+        metavar="SIZE",
+        help="This node's part of the shared response cache, such as 1GiB [64MiB, for DSPy only].",
     ),
     click.option(
         "--models",

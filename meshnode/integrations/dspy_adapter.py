@@ -5,10 +5,13 @@ The `integrations.dspy` package is slow to import, so it is loaded only when a p
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_provider import register_in_worker, register_placeholder
+from meshnode.models.cache import WAIT_VARIABLE
 from meshnode.programs.adapters import register_adapter
 
 if TYPE_CHECKING:
@@ -55,3 +58,14 @@ class _DspyAdapter:
 
     def on_worker_start(self) -> None:
         register_in_worker()
+        if WAIT_VARIABLE in os.environ:
+            wrap(EXECUTION, "_cached", _through_shared_cache)
+
+
+def _through_shared_cache(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> Any:
+    """Join the shared cache at the first lookup, also in a program that is a plain function."""
+    if call.cache:
+        from meshnode.integrations.dspy.cache_setup import share_in_worker
+
+        share_in_worker()
+    return original(lm, call, *args)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import os
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -21,7 +20,7 @@ import msgspec
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap
-from meshnode.integrations.dspy_upstream import is_mesh_model
+from meshnode.integrations.dspy_upstream import is_mesh_model, key_of
 from meshnode.models.blocking_api import wait_for
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
@@ -29,7 +28,6 @@ from meshnode.models.request_types import Call, Usage, UsageDetails
 
 UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
 _MESH_KEY = "sk-mesh-"
-_KEY_VARIABLES = {"openai": "OPENAI_API_KEY", "anthropic": "ANTHROPIC_API_KEY"}
 
 
 @functools.cache
@@ -50,8 +48,7 @@ def why_unmetered(lm: Any) -> str:
 
 def has_mesh_key(lm: Any) -> bool:
     """Return whether an ordinary model is addressed to a gateway, which then meters it under that key's names."""
-    variable = _KEY_VARIABLES.get(str(lm.model).partition("/")[0], "")
-    return str(lm.kwargs.get("api_key") or os.environ.get(variable, "")).startswith(_MESH_KEY)
+    return key_of(lm).startswith(_MESH_KEY)
 
 
 def server_of(lm: Any) -> str | None:

@@ -21,7 +21,7 @@ from urllib.parse import quote
 from meshnode.core.import_hooks import when_imported
 from meshnode.core.task_context import scored_run
 from meshnode.errors import ConfigError, MeshError
-from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, running_here, worker_gateway_address
+from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, worker_gateway_address
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.ownership import current_owner, likely_owner
 
@@ -237,7 +237,7 @@ def current_origin() -> Origin:
 
     from meshnode.models.request_types import Origin
 
-    program, run, mark, user = running_here.get() or dspy.settings.get(SETTING) or current_owner() or likely_owner()
+    program, run, mark, user = current_owner() or dspy.settings.get(SETTING) or likely_owner()
     program = program or _outermost(dspy.settings.get("caller_modules") or ())
     return Origin(user=user, program=program, run=run or named_run(), mark=mark)
 

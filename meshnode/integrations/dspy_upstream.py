@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import os
 import re
 from collections.abc import Callable
 from typing import Any
@@ -17,10 +18,13 @@ from typing import Any
 from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_provider import PREFIX
+from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE
 from meshnode.models.upstream_identity import Upstream
+from meshnode.programs.adapters import is_worker_process
 
 #: The attribute of a stand-in that holds the mesh model's name.
 _MESH_NAME = "_mesh_model"
+_KEY_VARIABLES = {"openai": "OPENAI_API_KEY", "anthropic": "ANTHROPIC_API_KEY"}
 _OPENAI_MODEL = re.compile(r"(ft:)?(gpt-(?!oss)|chatgpt-|o\d|codex-)")
 
 
@@ -38,7 +42,7 @@ def install() -> None:
 
 def is_mesh_model(lm: Any) -> bool:
     """Return whether a model is a mesh model or its stand-in."""
-    return str(lm.model).startswith(PREFIX) or _MESH_NAME in vars(lm)
+    return str(lm.model).startswith(PREFIX) or _MESH_NAME in vars(lm) or _has_worker_key(lm)
 
 
 def plain_name(upstream: Upstream, model_type: str) -> str | None:
@@ -73,8 +77,26 @@ def _upstream(lm: Any) -> tuple[str, Upstream] | None:
     return None if upstream is None else (base, upstream)
 
 
+def key_of(lm: Any) -> str:
+    """Return the API key of an OpenAI or Anthropic model, or the explicit one of any other."""
+    variable = _KEY_VARIABLES.get(str(lm.model).partition("/")[0], "")
+    return str(lm.kwargs.get("api_key") or os.environ.get(variable, ""))
+
+
+def _has_worker_key(lm: Any) -> bool:
+    key = os.environ.get(KEY_VARIABLE)
+    return (
+        bool(key) and is_worker_process() and isinstance(getattr(lm, "_engine_spec", None), str) and key_of(lm) == key
+    )
+
+
 def _stand_in(lm: Any) -> Any:
     """Return the model that DSPy should plan and send with: a stand-in, or else the model itself."""
+    if _has_worker_key(lm):  # it calls the gateway through the vendor's variables, and only lacks its attribution
+        made = copy.copy(lm)
+        made.kwargs = {**lm.kwargs, "api_key": _key_source(os.environ[BASE_VARIABLE], "")}
+        setattr(made, _MESH_NAME, lm.model)
+        return made
     if (found := _upstream(lm)) is None or (name := plain_name(found[1], lm.model_type)) is None:
         return lm
     made, mesh_name = copy.copy(lm), lm.model.removeprefix(PREFIX)
@@ -140,6 +162,6 @@ def _engine(original: Callable[..., Any], lm: Any, *args: Any) -> Any:
     client = getattr(selected[0], "client_options", {})
     if _MESH_NAME in vars(lm) and callable(client.get("api_key")):
         client["api_key"] = client["api_key"]()
-        if lm.model.startswith("anthropic/"):  # LiteLLM appends the version itself
+        if lm.model.startswith("anthropic/") and "api_base" in client:  # LiteLLM appends the version itself
             client["api_base"] = client["api_base"].removesuffix("/v1")
     return selected

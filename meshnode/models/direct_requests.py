@@ -7,6 +7,7 @@ in flight in the same middleware as the gateway's, so limits, budgets and spend 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextvars import ContextVar
 
 from meshnode.core.config.models import ModelSettings
@@ -24,6 +25,7 @@ from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import task_costs
 
 MAX_MODELS = 256
+MAX_RUNS = 64
 
 
 class _InFlight:
@@ -53,6 +55,7 @@ class DirectRequests:
         self._limits = limits
         self._spending = spending
         self._backends: dict[tuple[str, str | None], Backend] = {}
+        self._known_runs: deque[str] = deque(maxlen=MAX_RUNS)
         self._tasks: set[asyncio.Task[Answer]] = set()
 
     async def admit(self, request: DirectRequest) -> Settle:
@@ -61,6 +64,9 @@ class DirectRequests:
         Raises BudgetUsedUp, InvalidInput, NoLeader or Overloaded.
         """
         call, backend, state = request.call, await self._backend_for(request), _InFlight()
+        if (run := call.origin.run) and run not in self._known_runs:
+            await self._limits.catch_up()  # its budget was set a moment ago, perhaps through another node
+            self._known_runs.append(run)
         task = asyncio.create_task(self._tracked(backend, call, state))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

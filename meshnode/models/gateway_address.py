@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Mapping
-from contextvars import ContextVar
-from typing import TypeAlias
 from urllib.parse import urlencode, urlsplit
-from weakref import WeakSet
 
 import msgspec
 
@@ -17,58 +13,6 @@ from meshnode.errors import AppError
 #: Internal variables for worker processes, not node settings.
 BASE_VARIABLE = "_MESHNODE_MODELS_BASE"
 KEY_VARIABLE = "_MESHNODE_MODELS_KEY"
-
-#: The user of a request that could belong to any of several. It is not a valid name for a key.
-UNKNOWN_USER = "?"
-
-#: Program name, run id, task marker (`meshnode.programs.tasks.abandoned`) and user.
-Names: TypeAlias = tuple[str, str, str, str]
-
-
-class _Run:
-    __slots__ = ("__weakref__", "names")
-
-    def __init__(self, names: Names) -> None:
-        self.names = names
-
-
-class RunningPrograms:
-    """Tracks the programs running in this worker process. Each entry lives as long as its context.
-
-    A thread started by a program has a fresh context, so its requests are attributed to the names that all running
-    programs share. That is usually enough, because an evaluation's rows share one program and run.
-    """
-
-    def __init__(self) -> None:
-        self._here: ContextVar[_Run | None] = ContextVar("running_here", default=None)
-        self._all: WeakSet[_Run] = WeakSet()
-        self._lock = threading.Lock()
-
-    def set(self, names: Names) -> None:
-        """Register the program running in the current context."""
-        run = _Run(names)
-        self._here.set(run)
-        with self._lock:
-            self._all.add(run)
-
-    def get(self) -> Names | None:
-        """Return the names registered in the current context."""
-        run = self._here.get()
-        return None if run is None else run.names
-
-    def common(self) -> Names:
-        """Return the names shared by all running programs, with "" where they differ."""
-        with self._lock:
-            names = [run.names for run in self._all]
-        program, run, mark, user = ({one[index] for one in names} for index in range(4))
-        return _only(program), _only(run), _only(mark), _only(user)
-
-
-def _only(found: set[str]) -> str:
-    return found.pop() if len(found) == 1 else ""
-
-
-running_here = RunningPrograms()
 
 
 class GatewayAddress(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from meshnode.errors import MeshError
 from meshnode.jobs.api import Jobs
 from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
+from meshnode.models.cache import shard_bytes
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
 from meshnode.models.service import Models
@@ -111,7 +112,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         demos.serve()
         controllers = None if config.role == "client" else Controllers(self.mesh, config.controllers, config.data_dir)
         lm_cache = self._lm_cache()
-        models = await self._models(membership, lm_cache)
+        models = await self._models(membership, lm_cache if self.config.lm_cache else None)
         work.price_by(models.price)
         environment = await self._worker_socket(models, lm_cache)
         if bound.http is not None and self.http is not None:
@@ -231,9 +232,9 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     def _lm_cache(self) -> LmCache | None:
         """Create this node's cache shard, if it holds one."""
         config = self.config
-        if not config.lm_cache or config.role == "client":
+        if not (size := shard_bytes(config, has_programs=self.app is not None)):
             return None
-        cache = LmCache(self.mesh, Store(config.lm_cache), timeout_s=config.lm_cache_timeout_s)
+        cache = LmCache(self.mesh, Store(size), timeout_s=config.lm_cache_timeout_s)
         self.stack.push_async_callback(cache.close)
         return cache
 
@@ -273,7 +274,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         if parts.controllers is not None:
             self.stack.callback(parts.controllers.save)
             tune_workers(parts.controllers, parts.work, self.config.worker_threads)
-            tune_cache(parts.controllers, parts.lm_cache)
+            tune_cache(parts.controllers, parts.lm_cache if self.config.lm_cache else None)
             metrics = self.app.metrics if self.app is not None else {}
             tune_models(parts.controllers, parts.models, metrics, parts.supervisor)
         self.stack.push_async_callback(parts.membership.close)

@@ -280,7 +280,7 @@ class BlockingMesh:
     def share_cache(self) -> SharedCache:
         """Make DSPy in this process read and write the mesh's shared cache.
 
-        Nodes started with `--lm-cache SIZE` hold the cache. Sharing ends when the mesh closes or a `with` block exits.
+        Nodes that run programs hold the cache. Sharing ends when the mesh closes or a `with` block exits.
         """
         if self._shared_cache is not None:
             self._shared_cache.close()

@@ -28,6 +28,7 @@ from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
 from meshnode.models.cache import TAG as LM_CACHE_TAG
+from meshnode.models.cache import shard_bytes
 from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, local_address, may_move
 from meshnode.server.http_server import listen
 
@@ -132,7 +133,7 @@ def record_of(
             diskless=config.data_dir is None,
             outbound_only=config.outbound_only,
             accepts_apps=config.accept_apps is not None,
-        ).add_to(_tags_of(config)),
+        ).add_to(_tags_of(config, programs)),
         programs=programs,
         key=public_key,
     )
@@ -146,8 +147,9 @@ def _listen(config: Config, stack: AsyncExitStack) -> socket.socket | None:
     return listener
 
 
-def _tags_of(config: Config) -> dict[str, str]:
-    held = {LM_CACHE_TAG: str(int(config.lm_cache))} if config.lm_cache and config.role == "node" else {}
+def _tags_of(config: Config, programs: tuple[str, ...]) -> dict[str, str]:
+    size = shard_bytes(config, has_programs=bool(programs))
+    held = {LM_CACHE_TAG: str(size)} if size else {}
     return {**config.tags, **held}
 
 

@@ -16,7 +16,16 @@ from msgspec.structs import replace
 from channels.errors import Fault
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import call_owner, next_tool_depth
-from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloaded, WorkerCrashed, from_fault
+from meshnode.errors import (
+    AppError,
+    BudgetUsedUp,
+    Closed,
+    InvalidInput,
+    MeshError,
+    Overloaded,
+    WorkerCrashed,
+    from_fault,
+)
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.abandoned import abandoned_runs
@@ -241,8 +250,9 @@ class WorkerPool:
         self._jobs[job.number] = job
         self._supervisor.members[worker].worker.send(message)
         result = await self._outcome(job)
-        if result.error is not None:
-            raise from_fault(Fault(result.error.type, result.error.message))
+        if (error := result.error) is not None:
+            is_refusal = error.code == BudgetUsedUp.code  # a model client may have wrapped it
+            raise from_fault(Fault(error.code, error.refusal) if is_refusal else Fault(error.type, error.message))
         return unpack(result.prediction)
 
     def set_variables(self, values: Mapping[str, Any]) -> None:

@@ -25,7 +25,6 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
-from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
 from meshnode.programs.tasks.ownership import begin_call
 from meshnode.programs.tasks.result import TaskError, TaskReply
@@ -461,7 +460,6 @@ class Runner:
         tools = Tools(partial(self._request_tool, running))
         names = task.program, task.id or task.session, task.mark, task.user
         session = ProgramSession(task.session, task.caller, task.attempt, variables, tools, *names)
-        running_here.set(names)
         begin_call(names)
         _propagate_depth(running)
         return session

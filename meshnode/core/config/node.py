@@ -58,7 +58,8 @@ class Config(BaseSettings):
     bootstrap_expect: the number of nodes that bootstrap a mesh together, each with the others as seeds. None: a
         node bootstraps if it has no seeds or is its own first seed.
     worker_memory_mb: a worker process above this limit is killed and its tasks are retried. None: no limit.
-    lm_cache: the size of this node's part of the shared response cache ("64MiB"). 0 disables it.
+    lm_cache: the size of this node's part of the shared response cache ("64MiB"). 0 disables it. None: a node
+        that runs programs holds 64 MiB for DSPy's responses, and the gateway caches nothing.
     lm_cache_timeout_s: how long to wait for that cache before calling the model.
     models: the models that this node offers to the mesh, by name (`meshnode.core.config.models`).
     models_file: a TOML file with more models. `meshnode models reload` reads it again.
@@ -104,7 +105,7 @@ class Config(BaseSettings):
     workers: int = Field(1, ge=0, le=256)
     worker_threads: int = Field(8, ge=1, le=256)
     worker_memory_mb: int | None = Field(None, ge=16)
-    lm_cache: ByteSize = Field(ByteSize(0), ge=0)
+    lm_cache: ByteSize | None = Field(None, ge=0)
     lm_cache_timeout_s: float = Field(0.5, gt=0)
     models: dict[str, Any] = {}
     models_file: Path | None = None

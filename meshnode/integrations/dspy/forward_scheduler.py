@@ -11,6 +11,8 @@ import itertools
 import random
 from dataclasses import dataclass, replace
 
+import dspy
+
 from meshnode.core.serialization import unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.errors import MeshError, MeshTimeout, Unreachable, WorkerCrashed
@@ -133,7 +135,7 @@ class ForwardScheduler:
             state=forward.state,
             timeout_s=self._timeout_s,
             attempt=send.attempt,
-            options=None if forward.observer is None else TaskOptions(),
+            options=TaskOptions(cache=_has_cache()) if forward.observer or not _has_cache() else None,
             run_id=forward.run_id,
             **forward.caller_context.task_fields(),
         )
@@ -170,6 +172,11 @@ class ForwardScheduler:
     def abort(self, index: int, error: Exception) -> None:
         """Fail this call only."""
         self._forwards[index].fail(WorkerCrashed(f"{type(error).__name__}: {error}"))
+
+
+def _has_cache() -> bool:
+    """Return whether DSPy's cache is on in this process. If it is off, nodes must not use theirs."""
+    return bool(dspy.cache.enable_memory_cache or dspy.cache.enable_disk_cache)
 
 
 def _not_run(reason: MeshError) -> MeshError:

@@ -32,11 +32,11 @@ from meshnode.integrations.dspy.signatures import signature_as_data_lossy
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors, submodules
 from meshnode.integrations.dspy_provider import PREFIX, SETTING
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
-from meshnode.models.gateway_address import running_here
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.tasks.observation import current_observer, fact
+from meshnode.programs.tasks.ownership import current_owner
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
@@ -131,7 +131,7 @@ class ServedProgram:
         counted: dict[str, Any] = {
             "usage_tracker": MetricsUsageTracker(),
             "callbacks": _callbacks_with(FailureCallback()),
-            SETTING: running_here.get(),
+            SETTING: current_owner(),
         }
         lm = self._default_model()
         if (observer := current_observer.get()) is not None:
@@ -294,7 +294,7 @@ class Recording:
         recording = {"usage_tracker": self._usage, "callbacks": callbacks, "mesh_recording": self}
         if (observer := current_observer.get()) is not None:
             recording[OBSERVER_SETTING] = observer
-        return dspy.context(**settings, trace=self.trace, **recording, **{SETTING: running_here.get()})
+        return dspy.context(**settings, trace=self.trace, **recording, **{SETTING: current_owner()})
 
     @property
     def usage(self) -> list[tuple[str, dict[str, Any]]]:

@@ -10,6 +10,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar
 
@@ -19,10 +20,10 @@ from channels.rng import chance
 from channels.transport import ChannelName
 from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
 from meshnode.core.audit import Actor, acting_as, audit
+from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
-from meshnode.models.gateway_address import UNKNOWN_USER
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
@@ -189,6 +190,12 @@ class LimitService:
         if not self._calendar.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
             await self.sync_clock()
         return found
+
+    async def catch_up(self) -> None:
+        """Wait briefly until this node knows the limits that were set before now, if there is a leader to ask."""
+        if self._mesh.state.freshness.level == "current":
+            with suppress(MeshError):
+                await self._mesh.state.barrier("linearizable", SYNC_S)
 
     def may_limit(self, accounts: Sequence[str]) -> bool:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""

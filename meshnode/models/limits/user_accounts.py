@@ -7,9 +7,9 @@ not share one quota, and nodes lease it like any other account.
 from __future__ import annotations
 
 from consensus.machines.ledger import MAX_ACCOUNTS, NONE, Ledger, Limit, Rules
+from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.errors import InvalidInput
 from meshnode.mesh import State
-from meshnode.models.gateway_address import UNKNOWN_USER
 from meshnode.models.limits.set_limit import commit_limit
 
 USER = "user "

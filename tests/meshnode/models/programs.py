@@ -9,7 +9,8 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import meshnode
-from meshnode.models.gateway_address import running_here, worker_gateway_address
+from meshnode.models.gateway_address import worker_gateway_address
+from meshnode.programs.tasks.ownership import current_owner
 
 app = meshnode.App()
 
@@ -50,7 +51,7 @@ def insists_by_http() -> Callable[..., Any]:
     """Like `insists`, but through the gateway, as DSPy programs do."""
 
     def run(inputs: dict[str, Any]) -> dict[str, Any]:
-        reach, (program, run, mark, _) = worker_gateway_address(), running_here.get() or ("",) * 4
+        reach, (program, run, mark, _) = worker_gateway_address(), current_owner() or ("",) * 4
         key = reach.key_for(program=program, run=run, mark=mark)
         for number in range(100):
             messages = [{"role": "user", "content": f"{inputs['question']}, {number}"}]

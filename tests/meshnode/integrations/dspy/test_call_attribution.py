@@ -13,8 +13,8 @@ import dspy
 import pytest
 
 from meshnode.integrations.dspy_provider import SETTING, _key
-from meshnode.models.gateway_address import GatewayAddress, running_here
-from meshnode.programs.tasks.ownership import begin_call
+from meshnode.models.gateway_address import GatewayAddress
+from meshnode.programs.tasks.ownership import begin_call, current_owner
 
 REACH = GatewayAddress("http://127.0.0.1:1/v1", "key")
 
@@ -55,9 +55,8 @@ def in_a_task() -> Any:
 
 def as_a_worker_does(names: tuple[str, str, str, str], work: Callable[[], Any]) -> Any:
     def run() -> Any:
-        running_here.set(names)
         begin_call(names)
-        with dspy.context(**{SETTING: running_here.get()}):
+        with dspy.context(**{SETTING: current_owner()}):
             return work()
 
     return Context().run(run)

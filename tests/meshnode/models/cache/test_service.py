@@ -161,7 +161,7 @@ async def test_excess_replication_is_counted_as_lost(
     assert [await client.get(key(number)) for number in range(5)] == [b"v"] * 3 + [None] * 2
 
 
-async def test_cache_is_off_by_default() -> None:
+async def test_a_node_without_programs_holds_no_cache_by_default() -> None:
     settings = {"port": 0, "http": False, "gossip_profile": "local"}
     async with (
         Node(Config(name="off", **settings)) as off,
