@@ -13,12 +13,10 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
-from channels.errors import Fault
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import call_owner, next_tool_depth
 from meshnode.errors import (
     AppError,
-    BudgetUsedUp,
     Closed,
     InvalidInput,
     MeshError,
@@ -38,7 +36,7 @@ from meshnode.workers.build_failures import BuildFailures
 from meshnode.workers.health_timer import HealthTimer
 from meshnode.workers.hosts import Host, ThreadHost
 from meshnode.workers.jobs import Job, Limits, NoWorker, digest_of, may_queue
-from meshnode.workers.process_host import ProcessHost
+from meshnode.workers.process_host import host_for
 from meshnode.workers.protocol import (
     MAX_ATTEMPTS,
     Built,
@@ -59,7 +57,7 @@ from meshnode.workers.protocol import (
 )
 from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
 from meshnode.workers.timeout_enforcement import TimeoutEnforcer
-from meshnode.workers.tool_calls import OnToolCall, ToolCalls
+from meshnode.workers.tool_calls import OnToolCall, ToolCalls, tool_error
 from meshnode.workers.user_slots import UserSlots
 
 OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker
@@ -93,7 +91,7 @@ class WorkerPool:
         environment: Mapping[str, str] | None = None,
     ) -> None:
         limits = limits or Limits()
-        self._host = host or _host_for(app, workers, environment)
+        self._host = host or host_for(app, workers, environment)
         workers = max(1, workers)
         self._threads = threads
         self._queue = limits.queue
@@ -250,9 +248,8 @@ class WorkerPool:
         self._jobs[job.number] = job
         self._supervisor.members[worker].worker.send(message)
         result = await self._outcome(job)
-        if (error := result.error) is not None:
-            is_refusal = error.code == BudgetUsedUp.code  # a model client may have wrapped it
-            raise from_fault(Fault(error.code, error.refusal) if is_refusal else Fault(error.type, error.message))
+        if result.error is not None:
+            raise tool_error(result.error)
         return unpack(result.prediction)
 
     def set_variables(self, values: Mapping[str, Any]) -> None:
@@ -545,13 +542,6 @@ class WorkerPool:
 def ThreadPool(app: App, *, threads: int = 8, limits: Limits | None = None, **seams: Any) -> WorkerPool:  # noqa: N802 - reads as the class it stands in for
     """A `WorkerPool` whose one worker lives in threads of this process: for notebooks and clients."""
     return WorkerPool(app, workers=1, threads=threads, limits=limits, host=ThreadHost(app), **seams)
-
-
-def _host_for(app: App, workers: int, environment: Mapping[str, str] | None) -> Host:
-    location = app.location if workers > 0 else None
-    if location is None:
-        return ThreadHost(app)
-    return ProcessHost(location, environment)
 
 
 __all__ = ["Limits", "ThreadPool", "WorkerPool"]

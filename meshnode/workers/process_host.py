@@ -29,8 +29,9 @@ from channels.socket import LoopSocket
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.socket_directories import socket_creation_error, socket_directory
 from meshnode.core.text.redaction import registered_secrets
+from meshnode.programs.app import App
 from meshnode.workers import process_tree
-from meshnode.workers.hosts import Exited, Received
+from meshnode.workers.hosts import Exited, Host, Received, ThreadHost
 from meshnode.workers.orphan_cleanup import OrphanReaper
 from meshnode.workers.process_stats import WorkerProcessStats, read_process_stats
 from meshnode.workers.protocol import FILES_VARIABLE, Begin, FromWorker, Hello, ToWorker, decode_from_worker, encode
@@ -300,3 +301,9 @@ def _signal_name(number: int) -> str:
 
 def _do_nothing() -> None:
     pass
+
+
+def host_for(app: App, workers: int, environment: Mapping[str, str] | None) -> Host:
+    """Return the host for an app's workers: processes if they can load it, and otherwise threads."""
+    location = app.location if workers > 0 else None
+    return ThreadHost(app) if location is None else ProcessHost(location, environment)

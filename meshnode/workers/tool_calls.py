@@ -6,18 +6,26 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
+from channels.errors import Fault
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import call_owner, tool_depth
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.errors import Closed, MeshTimeout
+from meshnode.errors import BudgetUsedUp, Closed, MeshError, MeshTimeout, from_fault
 from meshnode.programs.tasks.abandoned import abandoned_runs
+from meshnode.programs.tasks.result import TaskError
 from meshnode.workers.hosts import Worker
 from meshnode.workers.jobs import Job
 from meshnode.workers.protocol import Run, Task, ToolCall, ToolResult
 
 #: (name, arguments, the task whose program calls) -> the tool's value; the node routes it to the session's owner
 OnToolCall: TypeAlias = Callable[[str, dict[str, Any], Task], Awaitable[Any]]
+
+
+def tool_error(error: TaskError) -> MeshError:
+    """Return the exception for a tool's error. A used-up budget stays one, however a model client wrapped it."""
+    is_refusal = error.code == BudgetUsedUp.code and error.refusal
+    return from_fault(Fault(error.code, error.refusal) if is_refusal else Fault(error.type, error.message))
 
 
 class ToolCalls:
