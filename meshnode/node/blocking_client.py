@@ -189,7 +189,7 @@ class BlockingMesh:
         return not self._serving_members()
 
     def _serving_members(self) -> list[Member]:
-        members = self._run(self._now(self._node.app_mesh.members))
+        members = self._run(self._now(self._node._app_mesh.members))
         return [member for member in members if member.programs and member.state == "alive"]
 
     def call(self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None) -> Any:
@@ -302,7 +302,7 @@ class BlockingMesh:
     def _linked(self) -> Link:
         if self._link is None:
             self._link = self._dspy("link").Link(
-                self._node.app_mesh, self._node.app, self._submit, timeout_s=self._node.config.task_timeout_s
+                self._node._app_mesh, self._node.app, self._submit, timeout_s=self._node.config.task_timeout_s
             )
         return self._link
 

@@ -457,14 +457,14 @@ class Node:
         return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
     @property
-    def app_mesh(self) -> Mesh:
+    def _app_mesh(self) -> Mesh:
         """The mesh for this process's app. Inside a job, hosts run that app from the job's files."""
         return view_for(self.mesh, self._job_code, self.app.offered if self.app is not None else ())
 
     async def _mesh_for_run(self, program: str) -> Mesh:
         """Return the view of the mesh in which a run keeps the code that it starts with."""
         if self._job_code is not None and self.app is not None and program in self.app.offered:
-            return self.app_mesh
+            return self._app_mesh
         return view_for(self.mesh, stored_code.get() or await deployed_code(self.mesh, program), [program])
 
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
