@@ -80,7 +80,7 @@ def wait_for_job(
     run, reasons = status["run"], _WaitReasons(node)
     if shows_log:
         follow_log(run, node, follow=True, stream=sys.stderr if as_json else None)
-    while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE:
+    while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
         reasons.show(status)
         time.sleep(2 * POLL_S)
     result, saved = _get_with_retries(node, f"/jobs/{run}"), None

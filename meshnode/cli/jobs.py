@@ -18,7 +18,7 @@ from meshnode.cli.options import budget_option, json_option, node_option, pairs_
 from meshnode.cli.output import print_status
 from meshnode.cli.run_control import attached_run
 from meshnode.cli.temporary_node import client_options, connect_node, seed_options
-from meshnode.errors import InvalidInput, MeshError, Unreachable
+from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
     from meshnode.jobs.request import Package
@@ -119,7 +119,7 @@ def logs(run: str, follow: bool, node: NodeTarget) -> None:
         return
     try:
         follow_log(run, node, follow=follow)
-    except (InvalidInput, Unreachable) as error:
+    except MeshError as error:
         try:
             print_local_log(run)  # a job that ran with --here
         except MeshError:

@@ -114,7 +114,8 @@ class Jobs:
         await self._detached.submitter.commit(
             run, spec, request.budget_usd, deltas, placement=placement, webhook=webhook
         )
-        audit("job.submit", target=run.run_id, by=spec.by)
+        if self._mesh.me.role == "node":  # a client's log is its user's terminal
+            audit("job.submit", target=run.run_id, by=spec.by)
         return _as_job(await self._detached.submitted(run.run_id, KIND))
 
     async def get(self, run: str) -> JobHandle:

@@ -55,7 +55,7 @@ def parse(argv: list[str]) -> None:
             if command.invoke_without_command:
                 break
             raise click.UsageError(f"there is no {context.command_path} {argv[0]}")
-        context = click.Context(found, info_name=argv[0], parent=context)
+        context = click.Context(found, info_name=argv[0], parent=context, **found.context_settings)
         command, argv = found, argv[1:]
     values, rest, _ = command.make_parser(context).parse_args(list(argv))
     if rest:
@@ -103,7 +103,7 @@ def test_commands_within_text_exist_with_their_flags() -> None:
             command = inner
         options = command.get_params(click.Context(command))
         flags = {flag for option in options for flag in (*option.opts, *option.secondary_opts)}
-        used = {word.partition("=")[0].rstrip(",") for word in words if word.startswith("--")}
+        used = {word.partition("=")[0].rstrip(",") for word in words if word.startswith("--") and word != "--"}
         unknown += [f"{piece} {piece.text}: {flag}" for flag in used - flags if command is not cli]
     assert unknown == []
 
