@@ -9,6 +9,7 @@ Everything runs on this machine over real sockets:
 5. Repeat the evaluation locally. Exit with code 1 if the scores differ.
 6. If DSPy is installed, replace the killed node, then evaluate, compile and save a DSPy program (dspy_demo.py).
 7. Call two model servers through the gateway and kill one of them mid-run (models_demo.py).
+8. If DSPy is installed, submit a GEPA script as a job to a new mesh, and kill its host (job_demo.py).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any, NoReturn
 import msgspec
 
 import meshnode
-from examples import docstrings, dspy_app, dspy_demo, models_demo
+from examples import docstrings, dspy_app, dspy_demo, job_demo, models_demo
 from examples.app import app, prompt
 from examples.docstrings import Example
 from examples.model import Model, ModelError
@@ -123,7 +124,11 @@ async def _run(
         saved = directory / "compiled.json"
         if not await asyncio.to_thread(dspy_demo.run, replacement.ready["gossip"], train, dev, saved, report):
             return 1
-    return 0 if not models_demo.is_installed() or await models_demo.run(processes, seed, report) else 1
+    if models_demo.is_installed() and not await models_demo.run(processes, seed, report):
+        return 1
+    if dspy_app.is_installed():
+        await job_demo.run(processes, directory, report)
+    return 0
 
 
 async def _evaluate_and_kill(

@@ -16,6 +16,7 @@ from rich.table import Table
 
 if TYPE_CHECKING:
     from meshnode.evaluation.results import EvaluationResult, Progress
+    from meshnode.jobs.reader import JobResult
 
 LABEL = 12
 
@@ -179,6 +180,28 @@ class Report:
             self.note(f"{len(errors)} of {total + len(errors)} calls failed; first error: {errors[0]}")
         else:
             self._console.print(f"  [green]No call failed[/green]: {total} of {total} were answered.\n")
+
+    def job(self, run: str, hosts: int) -> None:
+        """Introduce the job demo."""
+        self._console.print("[bold]meshnode[/bold]: a laptop submits a GEPA script; its host is killed mid-run\n")
+        self._line("script", "examples/job/tune.py, plain DSPy with dspy.LM('openai/gpt-4o-mini')")
+        self._line(
+            "model", "the embedded model stands in for the vendor; it ignores instructions, so GEPA gains nothing"
+        )
+        self._line("submitted", f"job {run}, to a mesh of {hosts} hosts")
+
+    def host_killed(self, name: str, pid: int, responses: int) -> None:
+        """Report which job host was killed, and when."""
+        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {responses} responses")
+
+    def job_done(self, result: JobResult, received: int, size: int) -> None:
+        """Print what the restart cost. `received` is the number of requests that reached the vendor."""
+        replay = result.replay
+        self._line(
+            "", f"{result.host} restarted the script, and replayed {replay.replayed} of {replay.recorded} responses"
+        )
+        self._line("vendor", f"{received} requests, of which {received - replay.replayed - replay.requested} were lost")
+        self._console.print(f"  [green]The laptop has best.json[/green] ({size:,} bytes).\n")
 
     def note(self, why: str) -> None:
         """Print the reason the demo is stopping early."""

@@ -45,6 +45,8 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
     assert f"The scores are equal to the last digit: {mesh}, and so is every single prediction." in out
     assert re.search(r"model-1's server \(pid \d+\) got SIGKILL after \d+ answers", out)
     assert "No call failed: 24 of 24 were answered." in out
+    assert re.search(r"host-\d restarted the script, and replayed ([1-9]\d+) of \1 responses", out)
+    assert "The laptop has best.json" in out
     assert ran.stderr == ""
     left = [
         process.cmdline()

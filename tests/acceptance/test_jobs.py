@@ -1,0 +1,104 @@
+"""A laptop with nothing but the mesh key submits a GEPA script, whose host is then killed."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from benchmarks.jobs import model
+from tests.commands import COMMANDS, ROOT
+from tests.e2e.conftest import cluster as cluster
+from tests.e2e.conftest import get, processes_with
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(900)
+
+THREADS = 8  # the script's, and so the most requests in flight
+
+
+@pytest.fixture
+def vendor():
+    command = [sys.executable, "-m", model.__name__, "0.1"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            yield server.stdout.readline().strip()
+        finally:
+            server.kill()
+
+
+class Laptop:
+    """Runs commands in a project folder, with an empty home and no node."""
+
+    def __init__(self, cluster, *flags):
+        self.folder, self.flags = cluster.folder / "project", flags
+        self.folder.mkdir()
+        home = cluster.folder / "laptop"
+        self.environment = cluster.environment | {"MESHNODE_RUNTIME_DIR": str(home / "run"), "MESHNODE_RUNS": ""}
+        self.environment |= {"HOME": str(home), "XDG_STATE_HOME": str(home / "state")}
+
+    def __call__(self, command, *arguments, code=0):
+        words = [*command.split(), *self.flags, *arguments]
+        done = COMMANDS.run(*words, env=self.environment, cwd=self.folder, timeout_s=600)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done
+
+
+def test_a_gepa_script_survives_its_host_and_a_bug_in_its_last_line(cluster, vendor, tmp_path):
+    key, hosts, plain = str(tmp_path / "mesh.key"), {}, dict(cluster.environment)
+    cluster.meshnode("keygen", "--out", key)
+    for name in "abc":
+        cluster.environment = plain | {"MESHNODE_RUNS": f"sqlite:///{tmp_path / name}.db"}
+        cluster.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-1234"}
+        flags = ("--mesh-key", key, "--accept-apps", str(tmp_path / name), "--provider", "openai")
+        hosts[name] = cluster.start(name, *[host.seed for host in hosts.values()][:1], app=None, arguments=flags)
+    cluster.environment = plain
+    cluster.wait_for_voters(*hosts.values())
+    laptop = Laptop(cluster, "--seed", hosts["a"].seed, "--mesh-key", key)
+    script = Path(shutil.copy(Path(model.__file__).parent / "scripts/tune.py", laptop.folder))
+    script.write_text((correct := script.read_text()) + "print(undefined)\n")
+
+    run = json.loads(laptop("submit --json --name tuning --budget-usd 5", "tune.py", "gepa").stdout)["run"]
+    wait_until(lambda: get(hosts["a"].http, f"/detached-runs/{run}")["done"] >= 60, "60 responses")
+    started = [psutil.Process(pid) for pid in processes_with("_MESHNODE_JOB", run)]
+    hosts.pop(lost := get(hosts["a"].http, f"/detached-runs/{run}")["owner"]).kill()
+    assert started
+    wait_until(lambda: not any(process.is_running() for process in started), "the first attempt to end")
+
+    laptop.flags = ("--seed", hosts[min(hosts)].seed, "--mesh-key", key)
+    result = json.loads(laptop("runs wait --json --out results", "tuning", code=1).stdout)
+    replay, best = result["replay"], (laptop.folder / "results/best.json").read_text()
+    assert (result["attempts"], result["host"] != lost, replay["has_diverged"]) == (2, True, False)
+    assert replay["replayed"] == replay["recorded"] >= 60
+    paid = model.billed(vendor)
+    assert 0 <= paid - replay["recorded"] - replay["requested"] <= THREADS
+    assert "instructions" in best
+    log = laptop("logs", "tuning").stdout
+    assert "attempt 2 starts" in log
+    assert "NameError" in log
+
+    script.write_text(correct)
+    assert "took" in laptop("submit --reuse tuning --out fixed", "tune.py", "gepa").stdout
+    assert ((laptop.folder / "fixed/best.json").read_text(), model.billed(vendor)) == (best, paid)
+
+
+def test_a_job_runs_here_without_a_mesh_and_continues_after_its_budget(cluster, vendor):
+    laptop = Laptop(cluster)
+    laptop.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-1234"}
+    (laptop.folder / "ask.py").write_text(
+        "import openai\n"
+        "ask = openai.OpenAI().chat.completions.create\n"
+        "for n in range(30):\n"
+        "    ask(model='gpt-4o', messages=[{'role': 'user', 'content': str(n)}], max_tokens=40)\n"
+        "print('all answered', file=open('done.txt', 'w'))\n"
+        "print('finished')\n"
+    )
+    stopped = laptop("submit --here --name first --budget-usd 0.02", "ask.py", code=1)
+    assert "--reuse" in stopped.stderr
+    assert 0 < model.billed(vendor) < 30
+    assert "finished" in laptop("submit --here --name second --reuse first --out out", "ask.py").stdout
+    assert ((laptop.folder / "out/done.txt").read_text(), model.billed(vendor)) == ("all answered\n", 30)
+    assert "replayed" in laptop("logs", "second").stdout
