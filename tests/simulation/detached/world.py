@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +20,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import RunOwnership
 from meshnode.detached.placement import Placement
-from meshnode.errors import InvalidInput, MeshTimeout, NoLeader, OutcomeUnknown, StorageError
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, OutcomeUnknown, StorageError
 from meshnode.evaluation.store.copies import Delta, Part, StoreInfo
 from meshnode.evaluation.store.runs import Finished
 from meshnode.mesh import Member
@@ -182,11 +183,17 @@ class Node:
             world.writing_epoch = max(world.writing_epoch, record.epoch)
             world.acknowledged[index] = row
             world.check()
+            if not world.is_calm and world.moves.random() < 0.05:  # as a job does when its host has no room
+                to = world.moves.choice([name for name in world.disks if name != self.name])
+                with suppress(MeshError):
+                    await writer.hand_over(Copy(world.disks[to].id, to))
+                writer.check()
 
 
 class World:
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
+        self.moves = random.Random(f"moves {seed}")
         self.loop = VirtualLoop()
         names = "abcde"[: rng.choice((3, 4, 5))]
         self.disks = {name: Disk(name) for name in names}
