@@ -23,6 +23,8 @@ def with_native_formats(backend: Backend, provider: Provider) -> Backend:
             return backend(call)
         if call.form == "count_tokens":
             return _count_tokens(provider, call)
+        if call.form == "gemini" and call.form not in provider.forms:
+            raise InvalidInput(f"the model {call.model!r} does not support Gemini's API; name it openai/{call.model}")
         if call.form not in provider.forms:
             raise InvalidInput(
                 f"the model {call.model!r} does not support /v1/{PATHS.get(call.form, 'responses/ID')}; "

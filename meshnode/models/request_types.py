@@ -27,8 +27,9 @@ from meshnode.models.usage_types import Usage as Usage
 from meshnode.models.usage_types import UsageDetails as UsageDetails
 
 #: A request's API format, which determines its path under /v1. For "stored_response", see `stored_responses`.
+#: "gemini" is Gemini's own, for jobs; its body has the added fields `model`, `method` and `stream` from its URL.
 Form: TypeAlias = Literal[
-    "chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens", "stored_response"
+    "chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens", "stored_response", "gemini"
 ]
 PATHS: Mapping[Form, str] = {
     "chat": "chat/completions",
@@ -40,7 +41,7 @@ PATHS: Mapping[Form, str] = {
     "count_tokens": "messages/count_tokens",
 }
 #: Formats that are never translated (`native_formats`).
-NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens", "stored_response"})
+NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens", "stored_response", "gemini"})
 #: Formats that are free, and so bypass limits and statistics.
 UNMETERED: frozenset[Form] = frozenset({"count_tokens", "stored_response"})
 #: Formats that generate no tokens, and so never stream.

@@ -11,9 +11,11 @@ import pytest
 
 from benchmarks.jobs import model
 from meshnode.core.config.vendors import VENDORS
+from meshnode.evaluation.budget import budget_limit
+from meshnode.models.limits.set_limit import commit_limit
 from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
-from tests.meshnode.models.stub import RecordedRequest, Write, whole
-from tests.meshnode.server.gateway.replay.conftest import Job, job  # noqa: F401 - fixture
+from tests.meshnode.models.stub import RecordedRequest, Write, events, whole
+from tests.meshnode.server.gateway.replay.conftest import RUN, Job, job  # noqa: F401 - fixture
 from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
 from tests.waiting import until
 
@@ -59,6 +61,15 @@ import sys, dspy, litellm
 for vendor in sys.argv[1:]:
     print(litellm.completion(f"{vendor}/org/tiny", [{"role": "user", "content": "LiteLLM"}]).choices[0].message.content)
     print(dspy.LM(f"{vendor}/org/tiny")("DSPy")[0])
+"""
+GEMINI = """
+import dspy, litellm
+
+name, messages = "gemini/gemini-2.5-flash", [{"role": "user", "content": "hi"}]
+print(dspy.LM(name)("DSPy")[0])
+print(litellm.completion(name, messages, max_tokens=9).choices[0].message.content)
+print("".join(chunk.choices[0].delta.content or "" for chunk in litellm.completion(name, messages, stream=True)))
+print(litellm.embedding("gemini/gemini-embedding-001", ["hi"]).data[0]["embedding"])
 """
 EQUAL_REQUESTS = """
 import asyncio, json, random, sys, time
@@ -118,6 +129,24 @@ async def test_keys_of_compatible_vendors_go_through_the_gateway(job: Job) -> No
     assert gateway.report.replayed == 2 * len(vendors)
     sent = [(one.headers["authorization"], one.json["model"]) for one in job.server.asked]
     assert sent == [(f"Bearer made-up-{vendor.name}", "org/tiny") for vendor in vendors for _ in range(2)]
+
+
+async def test_geminis_own_api_goes_through_the_gateway_and_is_priced(job: Job) -> None:  # noqa: F811
+    candidate = {"content": {"role": "model", "parts": [{"text": TEXT}]}, "finishReason": "STOP"}
+    usage = {"promptTokenCount": 9, "candidatesTokenCount": 2, "totalTokenCount": 11}
+    generated = {"candidates": [candidate], "usageMetadata": usage}
+    embedded = {"embeddings": [{"values": [0.5]}]}
+    job.server.answer_by(whole(200, generated), whole(200, generated), events(generated), whole(200, embedded))
+    await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
+    for _ in range(2):
+        output, _ = await job.output(GEMINI, GEMINI_API_KEY="made-up-gemini", GEMINI_API_BASE=job.server.base)
+        assert output.split() == [TEXT] * 3 + ["[0.5]"]
+    methods = ["generateContent"] * 2 + ["streamGenerateContent?alt=sse", "batchEmbedContents"]
+    assert [one.path.partition(":")[2] for one in job.server.asked] == methods
+    assert {one.headers["x-goog-api-key"] for one in job.server.asked} == {"made-up-gemini"}
+    assert not any(one.json.keys() & {"model", "method", "stream"} for one in job.server.asked)
+    rows = (await job.rows())[:3]
+    assert [(row.prediction["output"], row.account.uses[0].money) for row in rows] == [(TEXT, 7700)] * 3
 
 
 @pytest.mark.parametrize("engine", ["auto", "litellm"])

@@ -56,6 +56,11 @@ class _Tool(msgspec.Struct):
     type: str | None = None
 
 
+class _GeminiConfig(msgspec.Struct, rename="camel"):
+    max_output_tokens: int | None = None
+    candidate_count: int | None = None
+
+
 class _Fields(msgspec.Struct):
     max_tokens: int | None = None
     max_completion_tokens: int | None = None
@@ -74,6 +79,7 @@ class _Fields(msgspec.Struct):
     web_search_options: Any = None
     mcp_servers: Any = None
     context_management: Any = None
+    gemini: _GeminiConfig | None = msgspec.field(default=None, name="generationConfig")
 
 
 _decode = msgspec.json.Decoder(_Fields, strict=False).decode
@@ -95,7 +101,8 @@ def profile_of(call: Call) -> RequestProfile:
         return RequestProfile(len(body), has_hidden_input=True)
     most = _max_output(call.form, fields)
     profile.max_output = 0 if call.form in INPUT_ONLY else min(most, 1 << 24) if most > 0 else None
-    profile.choices = min(max(1, fields.n or 1, fields.best_of or 1), 1 << 10)
+    candidates = (fields.gemini and fields.gemini.candidate_count) or 1
+    profile.choices = min(max(1, fields.n or 1, fields.best_of or 1, candidates), 1 << 10)
     if isinstance(fields.prompt, list) and fields.prompt and not isinstance(fields.prompt[0], int):
         profile.choices *= len(fields.prompt)  # a batch of text completions
     profile.tier = "fast" if fields.speed == "fast" else fields.service_tier or ""
@@ -121,6 +128,8 @@ def profile_of(call: Call) -> RequestProfile:
 
 def _max_output(form: Form, fields: _Fields) -> int:
     """Return the output limit that a server enforces, or 0 for none. It may ignore the fields of other formats."""
+    if form == "gemini":
+        return (fields.gemini and fields.gemini.max_output_tokens) or 0
     if form == "responses":
         return fields.max_output_tokens or 0
     newer = fields.max_completion_tokens if form == "chat" else None

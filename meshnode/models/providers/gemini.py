@@ -1,9 +1,11 @@
-"""Gemini provider: translates OpenAI chat completions and embeddings."""
+"""Gemini provider: its own format passes through, and OpenAI chat completions and embeddings are translated."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from urllib.parse import quote
+
+import msgspec
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
@@ -29,7 +31,7 @@ class Gemini:
     """Provider for the Gemini API."""
 
     extended_chat = True
-    forms: Collection[Form] = ("chat", "embeddings")
+    forms: Collection[Form] = ("chat", "embeddings", "gemini")
 
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
         headers = {"x-goog-api-key": key} if key is not None else {}
@@ -40,10 +42,14 @@ class Gemini:
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
+        if call.form == "gemini":
+            return buffered_response(await self._post_native(call))
         return self._as_chat(call, buffered_response(await self._post(call, "generateContent")))
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
+        if call.form == "gemini":
+            return await streamed_response(await self._post_native(call))
         answer = await streamed_response(await self._post(call, "streamGenerateContent?alt=sse"))
         if answer.body is not None:
             return self._as_chat(call, answer)
@@ -80,6 +86,11 @@ class Gemini:
 
     def _name(self, call: Call) -> str:
         return (self._model or call.model).removeprefix("models/")
+
+    async def _post_native(self, call: Call) -> UpstreamResponse:
+        fields = {name: value for name, value in call.fields.items() if name not in ("model", "method", "stream")}
+        method = quote(msgspec.json.decode(call.fields["method"], type=str)) + ("?alt=sse" if call.stream else "")
+        return await self._server.post(f"models/{quote(self._name(call))}:{method}", encode(fields))
 
     async def _post(self, call: Call, method: str) -> UpstreamResponse:
         body = encode(to_gemini(object_of(call.body), self._name(call)))

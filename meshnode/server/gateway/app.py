@@ -160,7 +160,7 @@ class ModelGateway:
             admission = self._limiter.admit()
             try:
                 body = await receive_body(scope, receive, admission, MAX_BODY)
-                call = _call(form, body, headers, holder.origin, holder.model)
+                call = self._parse(form, body, headers, holder)
                 holder.require_model(call.model, call.fields)
                 answer = await self._models.ask(call)
                 if form == "responses" and answer.status < 400 and "background" in call.fields:
@@ -186,6 +186,9 @@ class ModelGateway:
         else:
             available = ", ".join([PREFIX + "models", *_FORMS])
             raise Refused("unknown_command", f"{path} is not supported; available: {available}")
+
+    def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
+        return _call(form, body, headers, holder.origin, holder.model)
 
     async def _with_issuer(self, call: Call, response_id: str, holder: KeyHolder) -> Call:
         issuers = [] if self._catalog is None else await self._catalog.issuers(response_id)

@@ -20,17 +20,18 @@ from meshnode.errors import Closed, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, AttemptGateway, ReplayReport
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import GatewayAddress
-from meshnode.models.request_types import UNMETERED, Answer, Call, Origin
+from meshnode.models.json_bodies import encode, fields_of
+from meshnode.models.request_types import UNMETERED, Answer, Call, Form, Origin
 from meshnode.models.service import Models
 from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.app import ModelGateway, Offer
-from meshnode.server.gateway.authentication import GatewayKeys
+from meshnode.server.gateway.authentication import GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused
 from meshnode.server.gateway.replay.failures import Remedy, diagnose
 from meshnode.server.gateway.replay.flights import Flight
 from meshnode.server.gateway.replay.journal import Journal
 from meshnode.server.gateway.replay.rows import RequestKey, RowCodec
-from meshnode.server.gateway.replay.vendor_routes import VendorRoutes
+from meshnode.server.gateway.replay.vendor_routes import Route, VendorRoutes
 from meshnode.server.http_server import HttpServer, listen
 
 log = structlog.get_logger("meshnode.jobs")
@@ -47,14 +48,25 @@ MAX_BROKEN_STREAMS = 2  # restarts for one request, after which the script gets 
 
 @dataclass
 class _Client:
-    """An HTTP request of the script. prefix: of its model's name in the mesh. flight: the one that it waits for."""
+    """An HTTP request of the script. flight: the one that it waits for."""
 
     caller: bytes
-    prefix: str
+    route: Route
     flight: Flight | None = None
 
 
 _client: ContextVar[_Client] = ContextVar("job_client")
+
+
+class _JobApp(ModelGateway):
+    """The ordinary gateway, which also takes the parts of a request that a vendor's route has in its URL."""
+
+    def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
+        route = _client.get().route
+        if route.gemini is not None:
+            form, body = "gemini", encode({**fields_of(body), **route.gemini})
+        call = super()._parse(form, body, headers, holder)
+        return _with(call, model=route.prefix + call.model) if route.prefix else call
 
 
 @asynccontextmanager
@@ -77,6 +89,7 @@ class _AttemptGateway:
         self._models = models
         self._own_models = models.with_keys(attempt.secrets)
         self._journal = journal
+        self._writer = attempt.writer
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(user=attempt.user, run=attempt.run_id)
         self._flights: dict[Flight, asyncio.Task[None]] = {}
@@ -93,7 +106,7 @@ class _AttemptGateway:
         self.report = ReplayReport(recorded=len(journal))
         key, listener = new_key(), listen("127.0.0.1", 0)
         listener.listen()
-        self._app = ModelGateway(self, GatewayKeys(key))
+        self._app = _JobApp(self, GatewayKeys(key))
         self.server = HttpServer(self, listener)
         self._routes = VendorRoutes(GatewayAddress.at(self.server.address, key), attempt.secrets, self._offered)
         self.environment = self._routes.environment
@@ -118,8 +131,10 @@ class _AttemptGateway:
         self._is_stopping.set()
         try:
             await self.server.close()
-            if self._flights:
-                await asyncio.wait(self._flights.values(), timeout=FINISH_S)
+            with suppress(StorageError):
+                self._writer.check()  # a fenced attempt has nowhere to record them
+                if self._flights:
+                    await asyncio.wait(self._flights.values(), timeout=FINISH_S)
         finally:
             for task in self._flights.values():
                 task.cancel()
@@ -148,10 +163,14 @@ class _AttemptGateway:
     async def ask(self, call: Call) -> Answer:
         """Return the recorded response to a request, or else a new one."""
         client = _client.get()
-        call = _with(call, model=client.prefix + call.model, origin=replace(self._origin, trace=call.origin.trace))
+        call = _with(call, origin=replace(self._origin, trace=call.origin.trace))
         key = RequestKey.of(call, client.caller)
         if (index := await self._claim(key)) is not None:
             return await self._replay(call, index)
+        try:
+            self._writer.check()
+        except StorageError as error:
+            self._interrupt(error)
         if self._is_stopping.is_set():
             await _hold()
         flight = client.flight = self._join(key) or self._start(call, key)

@@ -36,7 +36,7 @@ MIN_SECRET_LENGTH = 6
 #: The fields that lead to generated text, in a response or a stream event of any format.
 _TEXT_FIELDS = (
     "choices", "message", "delta", "output", "content", "text", "refusal", "tool_calls", "function", "arguments",
-    "partial_json",
+    "partial_json", "candidates", "parts",
 )  # fmt: skip
 
 
