@@ -33,7 +33,7 @@ async def asynchronous():
     other = await litellm.acompletion("openai/gpt-4o", user("async LiteLLM"))
     return [chat.choices[0].message.content, other.choices[0].message.content]
 
-gpt, claude = openai.OpenAI(), anthropic.Anthropic()
+gpt, claude = openai.OpenAI(api_key="its own"), anthropic.Anthropic(api_key="its own")
 message = {"model": "claude-sonnet-4-5", "max_tokens": 9}
 with claude.messages.stream(messages=user("stream"), **message) as stream:
     texts = [stream.get_final_text()]
@@ -50,7 +50,7 @@ texts += [
 for name in ("openai/gpt-4o", "anthropic/claude-sonnet-4-5"):
     texts.append(litellm.completion(name, user("LiteLLM")).choices[0].message.content)
     for engine in ("auto", "litellm"):
-        texts.append(dspy.LM(name, engine=engine)(f"DSPy {engine}")[0])
+        texts.append(dspy.LM(name, engine=engine, api_key="its own")(f"DSPy {engine}")[0])
 assert gpt.embeddings.create(model="text-embedding-3-small", input="abc").data[0].embedding == [3, 1]
 assert dspy.Embedder("openai/text-embedding-3-small")("abcd").tolist() == [4, 1]
 print(json.dumps(texts))

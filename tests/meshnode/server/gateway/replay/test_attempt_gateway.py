@@ -69,8 +69,20 @@ async def test_a_key_serves_one_attempt_only(job: Job) -> None:
     with pytest.raises(httpx.ConnectError):
         await chat(first)
     async with job.attempt() as second:
-        second.environment = {**second.environment, "OPENAI_API_KEY": first.environment["OPENAI_API_KEY"]}
+        old, new = (one.environment["OPENAI_API_KEY"] for one in (first, second))
+        second.environment = {name: value.replace(new, old) for name, value in second.environment.items()}
         assert (await chat(second)).status_code == 401
+        second.environment["OPENAI_BASE_URL"] = second.environment["_MESHNODE_MODELS_BASE"]
+        assert (await chat(second)).status_code == 401
+        second.environment["OPENAI_API_KEY"] = new
+        assert (await chat(second)).status_code == 200
+
+
+async def test_a_key_that_the_script_sets_is_ignored(job: Job) -> None:
+    async with job.attempt() as gateway:
+        gateway.environment["OPENAI_API_KEY"] = "{your openai key}"
+        assert (await chat(gateway)).status_code == 200
+    assert "your openai key" not in repr(await job.rows()) + repr(job.server.asked)
 
 
 async def test_equal_requests_get_their_own_callers_responses(job: Job) -> None:
