@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import product
 from math import fsum
 from pathlib import Path
@@ -29,7 +29,7 @@ from meshnode.cli.output import (
     reserve_stdout,
 )
 from meshnode.cli.temporary_node import temporary_node_options
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, MeshError
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import EvalRowWriter
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 SECONDS = click.FloatRange(0.001, 86_400)
 EXIT_FAILED = 1
 EXIT_UNDER = 3
+
+BUDGET_CHECK_S = 40.0  # a node builds the program for the check
 
 
 @click.command("eval")
@@ -88,7 +90,7 @@ EXIT_UNDER = 3
     help="Store the run durably until you prune it, or do not store it. By default, runs are stored and "
     "pruned automatically.",
 )
-@budget_option("--budget", "budget", description="Stop once the run has spent this much on mesh models.")
+@budget_option("--budget", "budget", description="Stop once the run has spent this much on models.")
 @click.option("--resume", metavar="RUN", help="Resume a stored run, skipping completed examples.")
 @click.option("--retry-failed", is_flag=True, help="With --resume: also run the failed rows again.")
 @click.option("--wait-out-outages", is_flag=True, help="Wait for an unavailable model server instead of failing rows.")
@@ -169,6 +171,8 @@ def evaluate(
     check_outputs({"--out": out, "--junit": junit}, [*found.paths, *states, key_file, *config_files(config)])
     if len(models) > 1 and config is None:
         check_models(models, node)
+    if budget is not None and config is None and not models:
+        warn_of_budget_gaps(program, node)
     reserve_stdout()
     if detach:
         submissions = [given | variant for variant in variants.values()]
@@ -207,7 +211,7 @@ def evaluate(
     # the budget may have blocked all of them
     has_run = any(result["examples"] > result.get("failed", 0) for result in results)
     if budget is not None and has_run and not any("spent" in result for result in results):
-        print_status("--budget had no effect: no mesh model was called, and other models are not counted")
+        print_status("--budget had no effect: no mesh model or dspy.LM was called, and other clients are not counted")
     for label in variants:
         exit_by_score([result for own, result in labelled if own == label], fail_under)
 
@@ -254,6 +258,15 @@ def request_options(
     if state is not None:
         given["state"] = read_object(state, "--state", InvalidInput)
     return given
+
+
+def warn_of_budget_gaps(program: str, node: str | None) -> None:
+    """Print which of a program's requests a budget cannot limit. The run reports any problem with the node."""
+    from meshnode.cli.http_client import post, program_path
+
+    with suppress(MeshError):
+        for warning in post(node, f"{program_path(program)}/check-budget", timeout_s=BUDGET_CHECK_S)["warnings"]:
+            print_status(f"warning: {warning}")
 
 
 def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool) -> None:

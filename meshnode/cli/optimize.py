@@ -49,7 +49,7 @@ Examples = Iterable[Mapping[str, Any]]
     default=20,
     help="How many candidates to try [20].",
 )
-@budget_option(description="Stop with the best state so far once the whole run has spent this much on mesh models.")
+@budget_option(description="Stop with the best state so far once the whole run has spent this much on models.")
 @click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from half of DATA.")
 @click.option(
     "--demos",
@@ -120,6 +120,7 @@ def optimize(
     The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
     """
     from meshnode.cli.dataset_options import precheck_files
+    from meshnode.cli.evaluate import warn_of_budget_gaps
     from meshnode.cli.file_options import config_files, read_object
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.temporary_node import temporary_node_config
@@ -142,6 +143,8 @@ def optimize(
     }
     if detach:
         client = temporary_node_config(app, seed, key_file) if app or seed else None
+        if client is None and settings.get("budget_usd") is not None:
+            warn_of_budget_gaps(program, node)
         settings["train"] = list(training.examples) if training else None
         given = {"metric": metric, "name": name, "optimize": settings}
         reserve_stdout()

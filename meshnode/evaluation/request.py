@@ -14,6 +14,7 @@ import msgspec
 from channels.text import readable
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget import budget_limit
+from meshnode.evaluation.budget_check import warn_of_budget_gaps
 from meshnode.evaluation.metric_results import Metrics, as_list
 from meshnode.evaluation.options import EvaluateOptions, check_metrics, validated
 from meshnode.evaluation.pinning import PINNED, Pins, require_model
@@ -114,6 +115,8 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
         require_single_version(mesh.members(), program)
     if request.model is not None and is_new:
         await require_model(mesh, request.model)
+    if pins and request.budget_usd is not None and request.model is None and not request.predictions:
+        await warn_of_budget_gaps(mesh, program, request.tags)
     details: dict[str, Any] = {NAME: request.name, "limit": request.limit}
     details["cache"] = None if request.cache else False
     if pins and is_new and request.pin_variables:

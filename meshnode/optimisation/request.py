@@ -12,6 +12,7 @@ import structlog
 
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.budget_check import warn_of_budget_gaps
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import check_program_and_metric, validated
@@ -93,6 +94,8 @@ async def prepare(
     scored = await read_all(examples)
     if not scored:
         raise InvalidInput("the data set is empty; give at least one example")
+    if pins and request.budget_usd is not None:
+        await warn_of_budget_gaps(mesh, program, request.tags)
     train, max_demos, instructions = request.train, request.max_demos, request.instructions
     if variables and (max_demos > 0 or instructions) and not await _takes_state(mesh, program, request):
         if instructions:

@@ -218,7 +218,9 @@ class _AdmissionControl:
             await refusal(scope, receive, send)
             return
         try:
-            admission = scope["admission"] = self._limiter.admit()
+            principal = scope.get("user")
+            client = "" if principal is None or principal.is_operator else principal.actor.lower()
+            admission = scope["admission"] = self._limiter.admit(client)
         except Overloaded as error:
             await mesh_error_response(error)(scope, receive, send)
             return

@@ -7,6 +7,7 @@ drop for a new one, which can then get a 429 or a probe's response.
 from __future__ import annotations
 
 import resource
+from collections import Counter
 from typing import NamedTuple
 
 from meshnode.errors import Overloaded
@@ -39,21 +40,34 @@ class RequestLimiter:
         self._max_requests = max_requests
         self.requests = 0
         self.buffered_bytes = 0
+        self.by_client: Counter[str] = Counter()
 
-    def admit(self) -> Admission:
-        """Count a request until it is released. Raises Overloaded."""
+    def admit(self, client: str = "") -> Admission:
+        """Count a request until it is released. Raises Overloaded.
+
+        client: the holder of an API key. One such client may fill half of the capacity, and all of them three quarters,
+        which leaves room for other clients and for the administrator.
+        """
+        if client and (
+            self.by_client[client] >= max(1, self._max_requests // 2)
+            or self.by_client.total() >= max(1, self._max_requests * 3 // 4)
+        ):
+            raise Overloaded("API keys have too many requests in flight on this node; retry shortly", retry_after_s=1.0)
         if self.requests >= self._max_requests:
             raise Overloaded(f"this node has {self.requests} requests in flight; retry shortly", retry_after_s=1.0)
         self.requests += 1
-        return Admission(self)
+        if client:
+            self.by_client[client] += 1
+        return Admission(self, client)
 
 
 class Admission:
     """One request's share of a `RequestLimiter`."""
 
-    __slots__ = ("_limiter", "_reserved")
+    __slots__ = ("_client", "_limiter", "_reserved")
 
-    def __init__(self, limiter: RequestLimiter) -> None:
+    def __init__(self, limiter: RequestLimiter, client: str = "") -> None:
+        self._client = client
         self._limiter = limiter
         self._reserved = 0
 
@@ -62,11 +76,14 @@ class Admission:
         if size <= self._reserved:
             return
         others = self._limiter.buffered_bytes - self._reserved
-        if others + size > (MAX_BUFFERED_BYTES // 2 if size > LARGE_BODY_BYTES else MAX_BUFFERED_BYTES):
+        most = MAX_BUFFERED_BYTES * 3 // 4 if self._client else MAX_BUFFERED_BYTES
+        if others + size > (MAX_BUFFERED_BYTES // 2 if size > LARGE_BODY_BYTES else most):
             raise Overloaded(f"this node holds {others >> 20} MiB of request bodies; retry shortly", retry_after_s=2.0)
         self._limiter.buffered_bytes, self._reserved = others + size, size
 
     def release(self) -> None:
         """End the request."""
         self._limiter.requests -= 1
+        if self._client:
+            self._limiter.by_client -= Counter([self._client])
         self._limiter.buffered_bytes -= self._reserved

@@ -24,6 +24,7 @@ from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.referenced_globals import ReferencedGlobals
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
 from meshnode.recovery import Reason
+from meshnode.workers.budget_gaps import budget_gaps_of
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
@@ -112,6 +113,10 @@ class Programs:
                 with self._lock:
                     self._building.pop(key, None)
             return program
+
+    def budget_gaps(self, name: str) -> list[str]:
+        """Build a program, and return the requests of it that no budget can limit. Raises as `build` does."""
+        return budget_gaps_of(self.build(name, None).function, self._app.programs[name])
 
     def _now(self, name: str) -> _Declared:
         return self._app.programs.get(name), self._app.lm_builder

@@ -30,6 +30,8 @@ UNSCORED: Scored = None, None
 
 def ready_program(programs: Programs, task: Task) -> Program | None:
     """Return the task's program, or None if it needs building. For a stored prediction, it returns that prediction."""
+    if task.options is not None and task.options.finds_budget_gaps:
+        return Program(task.program, lambda _inputs: {"gaps": programs.budget_gaps(task.program)})
     if task.options is not None and (packed := task.options.prediction) is not None:
         return Program(task.program, lambda _inputs: unpack(packed))
     return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)

@@ -21,7 +21,7 @@ from meshnode import account, usage
 from meshnode.core.text.redaction import redacted_message, register_secret
 from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy import demos, failures, program_attributes, state
+from meshnode.integrations.dspy import demos, failures, internals, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode_lossy
@@ -30,8 +30,10 @@ from meshnode.integrations.dspy.lm_serialization import as_models, check_samplin
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors, submodules
-from meshnode.integrations.dspy_provider import PREFIX, SETTING
+from meshnode.integrations.dspy_metering import why_unmetered
+from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
+from meshnode.integrations.dspy_upstream import is_mesh_model
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
@@ -103,6 +105,13 @@ class ServedProgram:
         whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, *plain, self._classes)
         attempts = served._built.around(whole)
         return lambda inputs: attempts.fresh()(inputs)
+
+    def budget_gaps(self) -> list[str]:
+        """Return the models of this program that no budget can limit, each with the reason."""
+        if not internals.works(internals.METERING) or metering_node() is None:
+            models = [lm for lm in self._known_models() if not is_mesh_model(lm) and isinstance(lm, dspy.LM)]
+            return [f"{lm.model}: it cannot be metered in this process; use a mesh model" for lm in models]
+        return [gap for lm in self._known_models() if (gap := why_unmetered(lm))]
 
     def _fresh(self) -> Any:
         return self._module if self._keeps == "worker" else self._built.fresh()

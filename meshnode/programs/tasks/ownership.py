@@ -76,7 +76,6 @@ def follow_threads() -> None:
             _starters[self] = weakref.ref(call), call.owner
         start(self)
 
-    @functools.wraps(submit)
     def owned_submit(self: ThreadPoolExecutor, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         call = _call_here()
 

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.errors import MeshError
+from meshnode.evaluation.budget_check import budget_gaps
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.mesh import Member
 from meshnode.server.node_protocol import ServedNode
@@ -27,7 +28,14 @@ class ProgramRoutes:
 
     def routes(self) -> list[Route]:
         """Return the routes to mount."""
-        return [Route("/programs", self.programs)]
+        return [
+            Route("/programs", self.programs),
+            Route("/programs/{name}/check-budget", self.check_budget, methods=["POST"]),
+        ]
+
+    async def check_budget(self, request: Request) -> Response:
+        """Build the program, and list as "warnings" its model requests that no budget can limit."""
+        return json_response({"warnings": await budget_gaps(self._node.mesh, request.path_params["name"], {})})
 
     async def programs(self, _: Request) -> Response:
         """List each program's "name", "nodes", "unable" ({node: error}) and, if they differ, "versions"."""

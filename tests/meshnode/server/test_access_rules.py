@@ -38,7 +38,7 @@ RULES = {
         /advice /app/push /app/rollback /call /demos /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
         /detached-runs /detached-runs/{run}/{action} /jobs
-        /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
+        /programs/{name}/check-budget /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
         /security/reload /security/revoke /variables/{name}
     """,
     ("models", "GET"): "/v1/models /v1/models/{name}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import ssl
 from collections.abc import AsyncIterator
@@ -11,9 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from meshnode.errors import Overloaded
 from meshnode.models.request_types import Answer, Call
 from meshnode.server import capacity, connections, http_protocol, request_body
 from meshnode.server.app import build
+from meshnode.server.capacity import RequestLimiter
 from meshnode.server.gateway.app import ModelGateway
 from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.http_server import HttpServer, listen
@@ -207,3 +210,13 @@ def test_capacity_fits_the_descriptor_limit(monkeypatch: pytest.MonkeyPatch, des
     limits = capacity.capacity()
     assert limits.model_requests + limits.api_requests < limits.connections < descriptors
     assert limits.model_requests >= min(10_000, descriptors // 2)
+
+
+def test_api_keys_leave_capacity_for_other_clients_and_the_administrator() -> None:
+    limiter, admitted = RequestLimiter(8), []
+    for client in ["alice"] * 8 + ["bob"] * 8 + [""] * 8:
+        with contextlib.suppress(Overloaded):
+            admitted.append((client, limiter.admit(client)))
+    assert [client for client, _ in admitted] == ["alice"] * 4 + ["bob"] * 2 + [""] * 2
+    admitted[0][1].release()
+    limiter.admit("bob")

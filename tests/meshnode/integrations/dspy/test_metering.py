@@ -13,6 +13,9 @@ import pytest
 
 import meshnode
 from meshnode.evaluation.budget import spent_on
+from meshnode.evaluation.budget_check import budget_gaps
+from meshnode.integrations.dspy.program_attributes import changed_since_built
+from meshnode.programs.isolation.program_copies import Built
 from tests.meshnode.integrations.dspy.vendor import USD, Vendor
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -67,3 +70,19 @@ def test_requests_of_workers_are_charged_to_the_run(mesh: meshnode.BlockingMesh)
     with mesh.session(run=run, runs=":memory:"):
         mesh.remote("qa")(question="parse braces")
     assert spent(mesh, run).calls == 1
+
+
+def test_a_model_without_a_price_is_reported_before_a_run(mesh: meshnode.BlockingMesh) -> None:
+    [warning] = mesh._run(budget_gaps(mesh._node.mesh, "qa", {}))
+    assert "openai/tiny: its price is unknown" in warning
+
+
+def test_a_used_model_that_a_program_holds_is_no_change(vendor: Vendor) -> None:
+    program = dspy.Module()
+    program.helper = ordinary(vendor, cache=False)
+    built = Built(program)
+    earlier = built.fresh().deepcopy()
+    program.helper("Why?")
+    assert changed_since_built(built, earlier) == changed_since_built(built, built.fresh().deepcopy()) == []
+    earlier.helper.kwargs["temperature"] = 2
+    assert changed_since_built(built, earlier) != []

@@ -106,6 +106,36 @@ def test_inner_callbacks_see_the_same_events_as_locally(mesh: meshnode.BlockingM
     assert local_events == seen == ["lm openai/tiny", "module Prediction None", "module Prediction None"]
 
 
+def test_a_tracer_gets_the_same_tree_of_events_from_the_mesh(
+    mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count
+) -> None:
+    from dspy.utils.callback import ACTIVE_CALL_ID
+
+    class Tracer(dspy.utils.callback.BaseCallback):
+        def __init__(self) -> None:
+            self.depths: dict[str | None, int] = {None: 0}
+            self.seen: list[Any] = []
+
+        def start(self, call_id: str, instance: Any, inputs: Any) -> None:
+            self.depths[call_id] = self.depths[ACTIVE_CALL_ID.get()] + 1
+            self.seen.append((self.depths[call_id], type(instance).__name__, sorted(inputs)))
+
+        def end(self, call_id: str, outputs: Any, exception: Any = None) -> None:
+            self.seen.append((self.depths[call_id], isinstance(outputs, dspy.Prediction), exception))
+
+        on_module_start = on_lm_start = on_adapter_format_start = on_adapter_parse_start = start
+        on_module_end = on_lm_end = on_adapter_format_end = on_adapter_parse_end = end
+
+    def events(program: Any) -> list[Any]:
+        with dspy.context(callbacks=[tracer := Tracer()]):
+            program(question="parse braces")
+        return tracer.seen
+
+    remote = mesh.remote("qa")
+    assert events(remote) == events(mesh.local(remote))
+    assert ran_on_the_mesh() == 1
+
+
 def test_parallel_and_batch(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     def run(program: Any) -> Outcome:
         batch = program.batch(examples("dev"), num_threads=4, disable_progress_bar=True)
