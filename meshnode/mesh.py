@@ -35,6 +35,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     home: the id of its state backend; empty for the mesh itself, "?" for a backend not yet reached.
     voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
     accepts_apps: whether it runs code that members send; None for a release without jobs.
+    default_cache: it holds a shard of the response cache without having been given a size.
     """
 
     name: str
@@ -59,6 +60,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     diskless: bool = False
     outbound_only: bool = False
     accepts_apps: bool | None = None
+    default_cache: bool = False
 
 
 class MemberChange(msgspec.Struct, frozen=True):

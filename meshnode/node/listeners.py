@@ -133,7 +133,8 @@ def record_of(
             diskless=config.data_dir is None,
             outbound_only=config.outbound_only,
             accepts_apps=config.accept_apps is not None,
-        ).add_to(_tags_of(config, programs)),
+            default_cache=config.lm_cache is None and shard_bytes(config, has_programs=bool(programs)) > 0,
+        ).add_to(_tags_of(config)),
         programs=programs,
         key=public_key,
     )
@@ -147,9 +148,8 @@ def _listen(config: Config, stack: AsyncExitStack) -> socket.socket | None:
     return listener
 
 
-def _tags_of(config: Config, programs: tuple[str, ...]) -> dict[str, str]:
-    size = shard_bytes(config, has_programs=bool(programs))
-    held = {LM_CACHE_TAG: str(size)} if size else {}
+def _tags_of(config: Config) -> dict[str, str]:
+    held = {LM_CACHE_TAG: str(int(config.lm_cache))} if config.lm_cache and config.role == "node" else {}
     return {**config.tags, **held}
 
 

@@ -82,6 +82,7 @@ class MemberEntry:
             diskless=about.diskless,
             outbound_only=about.outbound_only,
             accepts_apps=about.accepts_apps,
+            default_cache=about.default_cache,
         )
 
 

@@ -18,7 +18,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from meshnode.errors import MeshError
-from meshnode.mesh import Caller, Mesh, Request
+from meshnode.mesh import Caller, Member, Mesh, Request
 from meshnode.models.cache import ENTRY_BYTES, KEY_BYTES, TAG
 from meshnode.models.cache.store import DEFAULT_COST_S, Store
 
@@ -60,6 +60,10 @@ class CachePut(Request[CachePutResult], array_like=True, frozen=True):
     key: bytes
     value: bytes
     took_s: float = DEFAULT_COST_S
+
+
+def _is_holder(member: Member) -> bool:
+    return member.state == "alive" and (member.default_cache or TAG in member.tags)
 
 
 class LmCache:
@@ -126,7 +130,7 @@ class LmCache:
 
     def holders(self) -> int:
         """Return the number of live nodes that hold a shard."""
-        return sum(member.state == "alive" and TAG in member.tags for member in self._mesh.members())
+        return sum(map(_is_holder, self._mesh.members()))
 
     def statistics(self) -> dict[str, int]:
         """Return hits per tier (worker, node, mesh), misses and the size of the local shard.
@@ -151,7 +155,7 @@ class LmCache:
 
     def _owners(self, key: bytes) -> list[str]:
         """Return the node ids of the key's owner and replica, excluding this node."""
-        holders = [m.node_id for m in self._mesh.members() if m.state == "alive" and TAG in m.tags]
+        holders = [m.node_id for m in self._mesh.members() if _is_holder(m)]
         first = sorted(holders, key=lambda node_id: blake2b(node_id.encode(), key=key, digest_size=8).digest())[:COPIES]
         me = self._mesh.me.node_id
         return [node_id for node_id in first if node_id != me]

@@ -132,6 +132,17 @@ async def test_revocation_ends_a_users_program_calls(team: Users) -> None:
     assert (await call).status_code == 401
 
 
+async def test_revocation_ends_requests_that_wait_for_a_limit(team: Users) -> None:
+    node = await team.paid_node()
+    key = await team.add(node, "alice")
+    await team.limit(node, "alice", requests=1)
+    assert await team.paid(node, key, 1) == 1
+    queued = asyncio.create_task(team.send(node, "/v1/chat/completions", CHAT, key))
+    await until(node.models.limits.waiting, "a queued request")
+    await team.send(node, "/models/keys/revoke", {"name": "alice"})
+    assert "revoked" in (await queued).text
+
+
 @pytest.mark.parametrize("http_read", ["token", "open"])
 async def test_loopback_does_not_make_a_client_the_owner(
     team: Users, http_read: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
