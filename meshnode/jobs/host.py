@@ -9,8 +9,7 @@ from typing import Any, ClassVar
 
 import structlog
 
-from consensus.machines.runs import ACTIVE, Copy, RunRecord
-from meshnode.detached.budget import apply_budget
+from consensus.machines.runs import Copy, RunRecord
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.detached.placement import Placement, can_run_code
@@ -50,18 +49,21 @@ class JobHost:
     async def execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
         """Wait for a slot, and run one attempt in it."""
         job = JobReader.in_store(writer.store, record.run_id)
+        if (state := await job.state()).exit_code == 0 and not state.is_running:
+            live.done = state.replay.recorded + state.replay.requested
+            return  # a pause or a crash came between the command's success and its report
         await self._wait_for_slot(record, (await job.spec()).tags, writer, live)
         self._slots.occupy(record.run_id)
         try:
-            await apply_budget(self._mesh, record, writer)
             execution = Execution(self._site(), record.run_id, writer, live)
-            await execution.run(is_stopped_by_user=lambda: self._is_inactive(record.run_id))
+            await execution.run(is_stopped_by_user=lambda: self._is_stopped_by_user(record))
         finally:
             self._slots.release(record.run_id)
 
-    def _is_inactive(self, run_id: str) -> bool:
-        record = self._mesh.state.machine.runs.get(run_id)
-        return record is None or record.status not in ACTIVE
+    def _is_stopped_by_user(self, claimed: RunRecord) -> bool:
+        """Only a user changes the status during an attempt. It is "queued" if they have already resumed the job."""
+        record = self._mesh.state.machine.runs.get(claimed.run_id)
+        return record is None or (record.epoch == claimed.epoch and record.status != "running")
 
     async def _wait_for_slot(
         self, record: RunRecord, tags: dict[str, str], writer: CopyWriter, live: LiveProgress
