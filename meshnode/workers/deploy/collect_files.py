@@ -79,7 +79,13 @@ def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list
 
 
 def collect(
-    folder: Path, secrets: ConfiguredSecrets | None, max_files: int, max_bytes: int, *, with_data: bool
+    folder: Path,
+    secrets: ConfiguredSecrets | None,
+    max_files: int,
+    max_bytes: int,
+    *,
+    with_data: bool,
+    may_be_empty: bool = False,
 ) -> tuple[list[File], list[str]]:
     """Return the files to send, sorted, and the excluded paths (folders end with "/").
 
@@ -111,7 +117,8 @@ def collect(
             files.append(file)
     if withheld and not files:
         raise InvalidInput(f"{withheld[0]!r} holds a secret, which leaves no files to send; remove the secret from it")
-    check(files, max_files, max_bytes)
+    if files or not may_be_empty:
+        check(files, max_files, max_bytes)
     return files, withheld + rules.left_out  # the unexpected ones first: the command abbreviates this list
 
 

@@ -39,12 +39,16 @@ class Project(msgspec.Struct, frozen=True):
             raise InvalidInput("a file of the project has a negative size")
 
 
-def scan_project(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[Project, list[str]]:
+def scan_project(
+    folder: Path, secrets: ConfiguredSecrets | None = None, *, may_be_empty: bool = False
+) -> tuple[Project, list[str]]:
     """Return a folder's manifest, and the paths left out: first those that hold secrets, then the ignored ones.
 
     Raises InvalidInput, or TooLarge before reading any content.
     """
-    files, excluded = collect(folder, secrets, MAX_PROJECT_FILES, MAX_PROJECT_BYTES, with_data=False)
+    files, excluded = collect(
+        folder, secrets, MAX_PROJECT_FILES, MAX_PROJECT_BYTES, with_data=False, may_be_empty=may_be_empty
+    )
     return Project(files), excluded
 
 
