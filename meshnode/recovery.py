@@ -99,8 +99,10 @@ class Reason(enum.StrEnum):
     """The cause of an error, where callers need more than its code. Earlier releases know only the code."""
 
     BAD_INPUTS = "bad_inputs"  # the program was built, and its inputs are not a mapping
+    BAD_PREDICTION = "bad_prediction"  # the program ran, and its result cannot be serialized
     BAD_STATE = "bad_state"
     BUILD_FAILED = "build_failed"
+    NEEDS_UPGRADE = "needs_upgrade"  # a replica's release does not know the command
     NO_LOCAL_NODE = "no_local_node"
     NO_SUCH_MODEL = "no_such_model"
     NOT_REPEATABLE = "not_repeatable"  # the program accepts no probes

@@ -31,6 +31,11 @@ def budget_error_in(message: str) -> BudgetUsedUp | None:
     return None if found is None else BudgetUsedUp(found[0])
 
 
+def names_bad_prediction(message: str) -> bool:
+    """Return whether an InvalidInput without a code is about a program's result."""
+    return message.startswith("prediction")
+
+
 def names_model_failure(error_type: str, message: str) -> bool:
     """Return whether a message without a code reports a failing model server, or a model that no node offers."""
     is_from_server = error_type == "RemoteError" and _MODEL_ENDPOINT.match(message) is not None

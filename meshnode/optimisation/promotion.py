@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines.formats import SINCE
 from consensus.machines.promotions import MAX_LABEL, MAX_STATE_BYTES, Command, HistoryEntry, Promote, RollBack
 from meshnode.core.audit import audit, current_actor
 from meshnode.core.text.json_text import to_json
@@ -30,6 +29,7 @@ from meshnode.optimisation.demos import Selection
 from meshnode.optimisation.results import OptimisationResult
 from meshnode.optimisation.state_precheck import require_loadable
 from meshnode.programs.app import App
+from meshnode.recovery import Reason
 
 
 class PromotionChange(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ class Programs:
             audit(action, target=command.program, outcome="unknown")
             raise
         except InvalidInput as error:
-            if state.machine.format >= SINCE[Promote] or str(error).endswith("(rule: promotion)"):
+            if error.reason != Reason.NEEDS_UPGRADE:
                 raise
             raise InvalidInput(
                 "promotion is available once all nodes are upgraded; see `meshnode members --releases`"

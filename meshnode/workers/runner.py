@@ -24,11 +24,12 @@ from meshnode import usage
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.errors import Closed, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
+from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
 from meshnode.programs.app import App
 from meshnode.programs.tasks.ownership import begin_call
 from meshnode.programs.tasks.result import TaskError, TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
+from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import variables_here
 from meshnode.workers.output_capture import log_context
 from meshnode.workers.process_stats import name_thread
@@ -511,7 +512,11 @@ def describe(error: BaseException) -> TaskError:
 def _pack_prediction(program: Program, value: Any) -> bytes:
     if not isinstance(value, Mapping):
         raise TypeError(f"program {program.name!r} returned a {type(value).__name__}; return a dict")
-    return pack(dict(value), name="prediction")
+    try:
+        return pack(dict(value), name="prediction")
+    except InvalidInput as error:
+        error.reason = Reason.BAD_PREDICTION
+        raise
 
 
 async def _outcome(value: Awaitable[Any]) -> _Outcome:

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import dspy
 import structlog
 
+from meshnode.core.legacy_errors import names_bad_prediction
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import SESSION_SETTING, current_session
 from meshnode.core.text.suggestions import did_you_mean
@@ -58,6 +59,7 @@ from meshnode.mesh import Mesh
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.local_timeout import await_in_time, run_in_time
+from meshnode.recovery import Reason
 
 log = structlog.get_logger("meshnode.dspy")
 T = TypeVar("T")
@@ -434,7 +436,8 @@ class _ForwardResult:
 
 def _was_rejected(error: TaskError) -> bool:
     """Return whether the node rejected the call before running it. Prediction errors come after the run."""
-    return error.type == "InvalidInput" and not error.message.startswith("prediction")
+    has_run = error.code == Reason.BAD_PREDICTION if error.code else names_bad_prediction(error.message)
+    return error.type == "InvalidInput" and not has_run
 
 
 def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, _ForwardResult]:

@@ -37,7 +37,9 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
         """Describe an exception, with secrets redacted. Never raises."""
         kind, message, traceback = describe_exception(error)
         try:
-            return cls(kind, message, traceback, *(refusal_behind(error) or (to_fault(error).code, "")))
+            fault = to_fault(error)
+            code = fault.reason if fault.reason == Reason.BAD_PREDICTION else fault.code
+            return cls(kind, message, traceback, *(refusal_behind(error) or (code, "")))
         except Exception:  # a user's exception class may raise on any attribute access
             return cls(kind, message, traceback, kind)
 

@@ -13,10 +13,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from consensus.machines.api_keys import AddKey, ApiKey, Command, RevokeKey
-from consensus.machines.formats import SINCE
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, OutcomeUnknown
+from meshnode.recovery import Reason
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.authentication import new_personal_key
@@ -104,7 +104,7 @@ class ApiKeyRoutes:
             audit(action, target=user, outcome="unknown")
             raise
         except InvalidInput as error:
-            if state.machine.format >= SINCE[AddKey] or str(error).endswith("(rule: key)"):
+            if error.reason != Reason.NEEDS_UPGRADE:
                 raise
             raise InvalidInput(
                 "personal keys are available once all nodes are upgraded; see `meshnode members --releases`"

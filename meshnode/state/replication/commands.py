@@ -19,9 +19,11 @@ from consensus.machines.values import MAX_TEXT_LENGTH, Refusal
 from consensus.machines.variables import Compared, Set, Written
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, OutcomeUnknown
+from meshnode.recovery import Reason
 
 _PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
+_TOO_NEW = (("mesh", "format"), ("command", "malformed"))  # the subjects and rules of such rejections
 
 
 class MachineCommandCodec:
@@ -64,7 +66,8 @@ class MachineCommandCodec:
             return
         self.committed += 1  # rejected commands are committed too
         if isinstance(result, Refusal):
-            future.set_exception(InvalidInput(result.message))
+            is_too_new = (result.subject, result.rule) in _TOO_NEW
+            future.set_exception(InvalidInput(result.message, reason=Reason.NEEDS_UPGRADE if is_too_new else ""))
             return
         if isinstance(result, (Written, Compared)):
             self._wrote(index, result.version)

@@ -105,6 +105,7 @@ async def test_invalid_prediction_is_a_program_error(pool: WorkerPool, what: str
     error = (await pool.run(task("returns", text=what))).error
     assert error is not None
     assert message in error.message
+    assert error.code == ("bad_prediction" if what == "socket" else "TypeError")
 
 
 async def test_unrunnable_task_is_declined(pool: WorkerPool) -> None:

@@ -7,9 +7,12 @@ import asyncio
 import msgspec
 import pytest
 
+from consensus.machines.api_keys import RevokeKey
+from consensus.machines.formats import FIRST, too_early
 from consensus.machines.values import refuse
 from consensus.machines.variables import Set, Written, WrittenAll
 from meshnode.errors import InvalidInput, OutcomeUnknown
+from meshnode.recovery import Reason
 from meshnode.state.replication.commands import MachineCommandCodec
 
 encode = msgspec.msgpack.encode
@@ -31,6 +34,15 @@ async def test_response_decodes_to_a_result_or_rejection() -> None:
     with pytest.raises(InvalidInput, match="too large"):
         await future
     assert wrote == []
+
+
+async def test_only_a_command_that_is_too_new_asks_for_an_upgrade() -> None:
+    answers = {
+        encode(too_early(FIRST, RevokeKey("ada"))): Reason.NEEDS_UPGRADE,
+        encode(refuse("command", "malformed", "in an earlier release's words").refusal): Reason.NEEDS_UPGRADE,
+        encode(refuse("mesh", "key", "no such user (rule: format)").refusal): "",
+    }
+    assert {answer: settle(answer)[0].exception().reason for answer in answers} == answers
 
 
 @pytest.mark.parametrize("answer", [b"", b"\xc1", b"\x91\xa1\xff", b"\x91" * 5000, encode(WrittenAll(1, 2))])
