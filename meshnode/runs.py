@@ -24,13 +24,14 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import node_registry
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Unreachable
-from meshnode.evaluation import conditions, forward_rows
+from meshnode.evaluation import conditions, forward_rows, request_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.metric_results import Metrics
 from meshnode.evaluation.options import NO_METRIC, RunOptions, check_metrics, check_options
 from meshnode.evaluation.rescoring import Score, rescore, score_here
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
+from meshnode.evaluation.score_history import ScoreHistory
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import RemoteRuns, http_query
 from meshnode.evaluation.store.run_liveness import run_status
@@ -55,6 +56,8 @@ from meshnode.usage import Tally, Use
 
 if TYPE_CHECKING:
     from meshnode.optimisation.search_space import Trial
+
+_OBSERVED = (forward_rows.KIND, request_rows.KIND)  # the user's script does the scoring, and the rows are its calls
 
 
 def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> KeptRun:
@@ -91,6 +94,11 @@ def newest(limit: int = 20, *, runs: str | None = None, node: str | node_registr
 def find(store: Runs, run: str) -> KeptRun:
     """Find a run in an open store. "last" means the newest, unless a run has that name."""
     return KeptRun(store, resolve_run(store, run))
+
+
+def title_of(run: Run) -> str:
+    """Return a run's program, command or script. Earlier releases stored "*" for a named DSPy run."""
+    return run.run_id if (run.kind, run.program) == (forward_rows.KIND, "*") else run.program
 
 
 def _find_node(node: str | node_registry.LocalNode, runs: str | None) -> node_registry.LocalNode:
@@ -157,8 +165,13 @@ class KeptRun:
 
     @property
     def is_scored(self) -> bool:
-        """Whether the run has scores. `meshnode run` and named DSPy runs store only predictions."""
-        return self.run.kind != forward_rows.KIND and self.settings.get("metric") != NO_METRIC
+        """Whether the rows have scores. Those of `meshnode run`, jobs and named DSPy runs have none."""
+        return self.run.kind not in _OBSERVED and self.settings.get("metric") != NO_METRIC
+
+    @property
+    def is_job(self) -> bool:
+        """Whether the run is a job, whose rows are model requests."""
+        return self.run.kind == request_rows.KIND
 
     @property
     def score(self) -> float:
@@ -193,7 +206,7 @@ class KeptRun:
         For an optimisation, those of its best trial. Empty for a run of an earlier release.
         """
         summary = self.run.summary or {}
-        if self.run.kind == forward_rows.KIND or (self.run.kind != KIND and "examples" in summary):
+        if self.run.kind in _OBSERVED or (self.run.kind != KIND and "examples" in summary):
             return dict(summary.get("conditions", {}))
         found = conditions.Conditions()
         for row in self._trial().rows(self._store):
@@ -268,6 +281,10 @@ class KeptRun:
         """Return the run's metrics in recorded order."""
         return self._store.load_history(self.run_id)
 
+    def score_history(self) -> ScoreHistory:
+        """Return the DSPy evaluations and prompts of a job or a named DSPy run. Empty for other runs."""
+        return ScoreHistory.load(self._store.load_checkpoint(self.run_id) if self.run.kind in _OBSERVED else None)
+
     def trials(self) -> list[Trial]:
         """Return an optimisation's trials in order."""
         return load_trials(self._store, self.run_id) if self.run.kind == KIND else []
@@ -275,8 +292,10 @@ class KeptRun:
     def compare(self, later: KeptRun) -> Comparison:
         """Compare a later run with this one, example by example. `apart` flags a different program or metric.
 
-        An optimisation is represented by its best trial, as in `score` and `state`.
+        An optimisation is represented by its best trial, as in `score` and `state`. Raises InvalidInput for a job.
         """
+        if job := next((one.run_id for one in (self, later) if one.is_job), None):
+            raise InvalidInput(f"run {job} is a job, which has no examples to compare; see `meshnode runs show {job}`")
         both = {
             "program": (self.program, later.program),
             "metric": (str(self.settings.get("metric", "")), str(later.settings.get("metric", ""))),
@@ -352,7 +371,7 @@ class KeptRun:
 
     def __repr__(self) -> str:
         score = f", score {self.score:.2f}" if self.is_scored else ""
-        return f"<run {self.run_id}: {self.run.kind} of {self.program}, {run_status(self.run)}{score}>"
+        return f"<run {self.run_id}: {self.run.kind} of {title_of(self.run)}, {run_status(self.run)}{score}>"
 
     def _repr_html_(self) -> str:
         return html_table(repr(self)[1:-1], self.rows(worst=10))

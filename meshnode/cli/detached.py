@@ -108,7 +108,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
         return
     copies, since = status["copies"], status.get("waiting_since")
     figures = {
-        "score": format_score(status),
+        "best score" if status.get("kind") == "job" else "score": format_score(status),
         "failed": status.get("failed"),
         **failure_pairs(status),
         "spent": format_run_spend(status),
@@ -129,8 +129,8 @@ def format_score(status: Mapping[str, Any]) -> str | None:
     """Format a run's score so far, if it has one."""
     from meshnode.evaluation.options import NO_METRIC
 
-    has_score = status["score"] is not None and status["done"] and status["metric"] != NO_METRIC
-    return f"{status['score']:.2f}" if has_score else None
+    has_score = status["score"] is not None and (status["done"] or status["kind"] == "job")
+    return f"{status['score']:.2f}" if has_score and status["metric"] != NO_METRIC else None
 
 
 def format_run_spend(status: Mapping[str, Any]) -> str | None:

@@ -68,6 +68,11 @@ def _from_run(program: str, run: str, url: str | None, node: str | None) -> dict
     with load(run, runs=url, node=node if url is None else None) as stored:
         if stored.run.kind == "dspy":
             raise InvalidInput(f"run {stored.run_id} stores DSPy calls but no state; promote a file from DSPy's save()")
+        if stored.is_job:
+            raise InvalidInput(
+                f"run {stored.run_id} is a job; get its files with `meshnode runs wait {stored.run_id} --out DIR`, "
+                "and promote the state that it saved"
+            )
         if stored.program != program:
             raise InvalidInput(f"run {stored.run_id} is of program {stored.program!r}, not {program!r}")
         state, status = stored.state, run_status(stored.run)

@@ -52,6 +52,20 @@ def print_rows(
     print_table([columns[at] for at in shown], ([row[at] for at in shown] for row in table))
 
 
+def print_requests(rows: Iterable[Row], none: str) -> None:
+    """Print a job's rows as a table. none: the message for an empty result."""
+    from meshnode.evaluation.request_rows import split_request
+
+    table = []
+    for row in rows:
+        request, model, response = (line_of(part, CELL) for part in split_request(row))
+        table.append((row.index, model, request, error_line(row) or response))
+    if table:
+        print_table(("#row", "model", "last message", "response"), table)
+    else:
+        print_status(none)
+
+
 def _row_json(row: Row) -> dict[str, Any]:
     optional = ("scores", "feedback", "failed_metrics", "truncated")
     fields = {name: value for name, value in plain(row).items() if value or name not in optional}
@@ -61,9 +75,10 @@ def _row_json(row: Row) -> dict[str, Any]:
 
 def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
     """Print the score difference, its significance, the most changed rows and the program diff."""
-    if unscored := next((run for run in (before, after) if not run.is_scored), None):
+    unscored = next((run for run in (before, after) if not run.is_scored), None)
+    if unscored and not (before.is_job or after.is_job):  # `compare` rejects a job
         is_dspy = unscored.run.kind == "dspy"
-        why = "is a named DSPy run, which stores calls but no scores" if is_dspy else "ran without a metric"
+        why = "is a named DSPy run, whose calls have no scores" if is_dspy else "ran without a metric"
         difference = f"unknown: {unscored.run_id} {why}"
         print_pairs({"before": before.run_id, "after": after.run_id, "difference": difference})
         return

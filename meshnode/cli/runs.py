@@ -16,17 +16,19 @@ from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget
 from meshnode.cli.optimize_report import print_trials
 from meshnode.cli.options import json_option, runs_option
-from meshnode.cli.output import brief, print_json, print_pairs, print_status, print_table, print_text
+from meshnode.cli.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
 from meshnode.cli.rescore import rescore
 from meshnode.cli.temporary_node import seed_options
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from meshnode.evaluation.score_history import ScoreHistory
     from meshnode.evaluation.store.runs import Run, Runs
     from meshnode.runs import KeptRun
     from meshnode.usage import Use
 
+PROMPTS = 10  # the best prompts listed for a job or a DSPy session
 POINTS = 200  # points plotted for a long evaluation
 
 node_option = click.option(
@@ -52,7 +54,7 @@ for _command in (*run_control.COMMANDS, rescore):
 def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
     """List runs, the newest first."""
     from meshnode.evaluation.store.run_liveness import resume_hint, run_status
-    from meshnode.runs import newest
+    from meshnode.runs import newest, title_of
 
     found = newest(limit, runs=url, node=node)
     if as_json:
@@ -60,7 +62,9 @@ def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> N
     elif found:
         columns = ("run", "kind", "program", "state", "#score", "began")
         labels = [name for name in ("name", "model") if any(name in run.settings for run in found)]
-        rows = ((run.run_id, run.kind, run.program, run_status(run), _score(run), _when(run.created)) for run in found)
+        rows = (
+            (run.run_id, run.kind, title_of(run), run_status(run), _score(run), _when(run.created)) for run in found
+        )
         print_table(
             (*columns, *labels), ((*row, *map(run.settings.get, labels)) for row, run in zip(rows, found, strict=True))
         )
@@ -92,15 +96,20 @@ def show(
 
     RUN is an id, a name, or `last` (the default) for the newest run.
     """
+    import msgspec
+
     from meshnode.evaluation.store.run_liveness import resume_hint
     from meshnode.runs import load
 
     with load(run, runs=url, node=node) as stored:
         if rows or failed or worst is not None:
-            from meshnode.cli.run_rows import print_rows
+            from meshnode.cli.run_rows import print_requests, print_rows
 
             none = "no row failed" if failed else "no rows are stored"
             selected = stored.rows(failed=failed, worst=worst)
+            if stored.is_job and not as_json:
+                print_requests(selected, none)
+                return
             print_rows(
                 selected,
                 as_json=as_json,
@@ -110,16 +119,16 @@ def show(
             )
             return
         found = stored.run
-        trials, conditions = _trials(stored), stored.conditions
+        trials, conditions, observed = _trials(stored), stored.conditions, stored.score_history()
         models = [_usage_summary(use) for use in stored.models()]
         if as_json:
             history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in stored.history()]
-            print_json(
-                {**_plain(found), "trials": trials, "models": models, "conditions": conditions, "history": history}
-            )
+            details = {"trials": trials, "models": models, "conditions": conditions, "history": history}
+            print_json({**_plain(found), **details, "score_history": msgspec.to_builtins(observed)})
             return
         curve, unit = _curve(stored)
     _print(found, trials, models, curve, unit, conditions)
+    _print_score_history(observed, found.created)
     if (how := resume_hint(found)) is not None:
         print_status(f"to resume this run, {how}")
 
@@ -248,12 +257,15 @@ def _print(
     from meshnode.evaluation.store.pruning import AUTOSAVED
     from meshnode.evaluation.store.run_liveness import MESH_STATUS, run_status
     from meshnode.evaluation.store.runs import MESH
+    from meshnode.runs import title_of
 
     hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
     summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
     shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list | None)}
     if "score" in summary:
         shown |= {name: value for name, value in score_pairs(summary).items() if name != "score"}
+    if examples := shown.pop("score_examples", None):
+        shown["score"] = f"{summary['score']:.2f}, the best on {examples:,} examples"
     if latency := summary.get("latency_s"):
         shown["latency"] = f"median {latency['median']:g} s, p95 {latency['p95']:g} s"
     settings = {
@@ -265,7 +277,7 @@ def _print(
         {
             "run": run.run_id,
             "kind": run.kind,
-            "program": run.program,
+            "program": title_of(run),
             "state": run_status(run),
             "began": _when(run.created),
             **settings,
@@ -294,6 +306,25 @@ def _print(
     if len({score for _, score in curve}) > 1:  # a constant score is not worth plotting
         print_text("\nscore" + (" of each trial, and the best so far" if trials else " so far, by example"))
         print_text("\n".join(plot(curve, unit=unit)))
+
+
+def _print_score_history(history: ScoreHistory, began: float) -> None:
+    """Print the best prompts of a job or a DSPy session, and the scores of its largest evaluations."""
+    from meshnode.cli.plot import plot
+    from meshnode.evaluation.table_export import line_of
+
+    if (best := history.best) is None:
+        return
+    prompts: dict[str, tuple[object, ...]] = {}
+    for one in sorted(history.evaluations, key=lambda one: (-one.examples, -one.score)):
+        instructions = line_of(history.prompts[one.prompt] or None, CELL)
+        prompts.setdefault(one.prompt, (f"{one.score:.2f}", one.examples, one.demos, instructions))
+    print_text(f"\n{len(history.evaluations):,} evaluations of {len(prompts):,} prompts; --json has them in full")
+    print_table(("#score", "#examples", "#demos", "instructions"), list(prompts.values())[:PROMPTS])
+    curve = [(round(one.at - began, 1), one.score) for one in history.evaluations if one.examples == best.examples]
+    if len({score for _, score in curve}) > 1:
+        print_text(f"\nscore of each evaluation on {best.examples:,} examples, and the best so far")
+        print_text("\n".join(plot(curve, unit=" s")))
 
 
 def _trials(stored: KeptRun) -> list[dict[str, Any]]:
@@ -328,8 +359,9 @@ def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
     from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.runs import title_of
 
-    return {**msgspec.to_builtins(run), "standing": run_status(run)}
+    return {**msgspec.to_builtins(run), "program": title_of(run), "standing": run_status(run)}
 
 
 def _score(run: Run) -> str:

@@ -21,6 +21,7 @@ import msgspec
 
 from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod
+from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.store import default_url, open_runs
@@ -146,7 +147,9 @@ class OpenRun:
         if self.state is None and PROMOTION in found.settings and (stored := store.load_checkpoint(found.run_id)):
             self.state = stored.state
             identity.pop("state", None)
-        _check_resumable(found, prepared.kind, {"program": prepared.program, **identity})
+        if prepared.kind != forward_rows.KIND:  # a DSPy session's program is only a title
+            identity = {"program": prepared.program, **identity}
+        _check_resumable(found, prepared.kind, identity)
         claim_run(store, found.run_id)
         self.resumed_from = store
         return found

@@ -30,6 +30,7 @@ from meshnode.evaluation.store.run_owner import run_by_us
 from meshnode.evaluation.store.runs import State
 from meshnode.jobs import files, parts
 from meshnode.jobs.attempt import Attempt, AttemptGateway, OpenGateway, ReplayReport
+from meshnode.jobs.evaluations import EvaluationFile
 from meshnode.jobs.job_secrets import unseal
 from meshnode.jobs.log import PAGE_BYTES, JobLog
 from meshnode.jobs.parts import JobSpec, JobState, json_part
@@ -42,6 +43,7 @@ from meshnode.workers.deploy.project import Project, project_chunks
 from meshnode.workers.deploy.project_cache import ProjectCache
 
 FLUSH_S = 0.1
+EVALUATIONS_S = 1.0
 HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
 
 
@@ -69,6 +71,7 @@ class Execution:
     _spec: JobSpec
     _state: JobState
     _log: JobLog
+    _evaluations: EvaluationFile
 
     def __init__(self, site: Site, run_id: str, writer: CopyWriter, live: LiveProgress) -> None:
         self._site = site
@@ -118,6 +121,8 @@ class Execution:
         self._state = JobState(
             attempts=before.attempts + 1, host=self._site.name, seconds=before.seconds, log_bytes=before.log_bytes
         )
+        stored = await self._writer.store.call(lambda store: store.load_checkpoint(self._run_id))
+        self._evaluations = EvaluationFile(stored)
         if before.is_running and self._spec.restart == "never":
             self._state = before
         elif before.attempts:
@@ -160,6 +165,7 @@ class Execution:
         cache, folder, script = self._site.cache, self._workspace.project, self._spec.script
         try:
             await asyncio.to_thread(self._workspace.create)
+            self._evaluations.create(self._workspace.evaluations)
         except OSError as error:
             raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
         if project.files:
@@ -223,8 +229,11 @@ class Execution:
         await self._writer.write(Delta(parts=[json_part(parts.FILES, changed)]))
 
     async def _flush_until_over(self) -> None:
-        stored_at = time.monotonic()
+        stored_at = collected_at = time.monotonic()
         while not self._is_over.is_set():
+            if time.monotonic() - collected_at > EVALUATIONS_S:
+                await self._store_evaluations()
+                collected_at = time.monotonic()
             self._update_progress()
             pages = self._log.take_parts()
             if pages or time.monotonic() - stored_at > HEARTBEAT_S:
@@ -232,6 +241,10 @@ class Execution:
                 stored_at = time.monotonic()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_over.wait(), FLUSH_S)
+
+    async def _store_evaluations(self) -> None:
+        if history := await asyncio.to_thread(self._evaluations.collect, self._log.redaction.text):
+            await self._store(replace(await self._run_record("running"), checkpoints=[history]))
 
     def _update_progress(self) -> None:
         now, state, gateway = time.monotonic(), self._state, self._gateway
@@ -241,6 +254,7 @@ class Execution:
                 self._log.add_note(_DIVERGED)
             state.replay = replace(gateway.report)
             self._live.done = state.replay.recorded + state.replay.requested
+        self._live.score = self._evaluations.summary.get("score")
         self._live.details = {
             "waiting": self._activity or (gateway and gateway.waiting),
             "attempt": state.attempts,
@@ -251,6 +265,7 @@ class Execution:
         """Store the rest of the log and the final state. An attempt that was stopped may no longer be allowed to."""
         try:
             await flushing
+            await self._store_evaluations()
             self._update_progress()
             if self._state.replay.recorded:
                 self._log.add_note(describe_replay(self._state.replay))
@@ -260,11 +275,15 @@ class Execution:
         except StorageError:
             if outcome != "stopped":
                 raise
+        finally:
+            await asyncio.to_thread(self._evaluations.close)
 
     async def _run_record(self, outcome: State) -> Delta:
         run = await self._writer.store.call(lambda store: store.load_run(self._run_id))
-        summary = {"exit_code": self._state.exit_code, "seconds": self._state.seconds, "responses": self._live.done}
-        return Delta(replace(run, state=outcome, summary=run_by_us() if outcome == "running" else summary))
+        seconds = round(self._state.seconds, 1)
+        summary = {"exit_code": self._state.exit_code, "seconds": seconds, "responses": self._live.done}
+        summary = (run_by_us() if outcome == "running" else summary) | self._evaluations.summary
+        return Delta(replace(run, state=outcome, summary=summary))
 
     async def _store(self, delta: Delta | None = None) -> None:
         """Write a delta together with the current state."""

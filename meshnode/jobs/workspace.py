@@ -12,6 +12,7 @@ from pathlib import Path
 
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.text.redaction import url_secrets
+from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
 
 STARTUP = Path(__file__).with_name("startup")
 JOB_VARIABLE = "_MESHNODE_JOB"
@@ -42,6 +43,11 @@ class Workspace:
         """The job's TMPDIR. It is in the system's, because the path of a Unix socket must be short."""
         return (self.root / "tmp").resolve()
 
+    @property
+    def evaluations(self) -> Path:
+        """The file to which the job reports its DSPy evaluations."""
+        return self.root / "evaluations.jsonl"
+
     def create(self) -> None:
         """Create the empty folders, replacing those of an earlier attempt. Raises OSError."""
         self.remove()
@@ -70,6 +76,7 @@ class Workspace:
             SEED_VARIABLE: str(seed),
             JOB_VARIABLE: run_id,
             FOLDER_VARIABLE: str(self.project),
+            EVALUATIONS_VARIABLE: str(self.evaluations),
         }
 
 

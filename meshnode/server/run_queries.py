@@ -19,6 +19,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.conditions import labelled
 from meshnode.evaluation.options import NO_METRIC
+from meshnode.evaluation.request_rows import split_request
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import read_records
 from meshnode.evaluation.store.run_liveness import resume_hint, run_status
@@ -39,7 +40,7 @@ from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimisation.parameter_importance import importance_of
 from meshnode.optimisation.results import summary
-from meshnode.runs import KeptRun
+from meshnode.runs import KeptRun, title_of
 from meshnode.usage import Use
 
 CELL = 240  # maximum characters in a table cell
@@ -118,6 +119,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             "failed": failed,
             "state_of_program": _truncate(run.state, WHOLE),
             "trials": [{**summary(trial), "state": _truncate(trial.candidate.state, WHOLE // 8)} for trial in trials],
+            "score_history": run.score_history(),
             "importance": importance_of(trials),
             "models": [] if is_running else [_model_usage(use) for use in run.models()],
             "history": [[round(point.at - run.run.created, 2), point.name, point.value] for point in history],
@@ -138,8 +140,10 @@ def scores(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[A
 def rows(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any]]:
     """Return rows by index, in the requested order."""
     wanted = [int(one) for one in params.get("at", "").split(",") if one.isdecimal()][:MAX_ROWS]
-    with _trial(params, meshes) as (store, trial):
-        return list(map(_whole if "whole" in params else _brief, trial.select(store, wanted)))
+    with _store() as store:
+        run = _find(store, params["run"], meshes)
+        found = _trial_rows(run, params).select(store, wanted)
+        return [_whole(row) if "whole" in params else _brief(row, run.is_job) for row in found]
 
 
 def search(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[int]]:
@@ -190,7 +194,7 @@ def _run_summary(run: Run) -> dict[str, Any]:
     return {
         "run_id": run.run_id,
         "kind": run.kind,
-        "program": run.program,
+        "program": title_of(run),
         "state": run.state,
         "standing": run_status(run),
         "created": run.created,
@@ -203,13 +207,13 @@ def _run_summary(run: Run) -> dict[str, Any]:
     }
 
 
-def _brief(row: Finished) -> dict[str, Any]:
+def _brief(row: Finished, is_job: bool) -> dict[str, Any]:
     data: dict[str, Any] = {"index": row.index, "score": row.score, "failed": row.failed}
     if len(row.outcome) > HEAVY_BYTES:
         return {**data, "output": f"{len(row.outcome) / (1 << 20):.0f} MiB; open the row to see its beginning"}
     stored = to_stored_row(row)
     error = error_line(stored)
-    inputs, wanted, outputs = split(stored.example, stored.prediction)
+    inputs, wanted, outputs = split_request(stored) if is_job else split(stored.example, stored.prediction)
     return {
         **data,
         "input": line_of(_isolated(inputs), CELL),
@@ -302,8 +306,11 @@ def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
 @contextmanager
 def _trial(params: Mapping[str, str], meshes: Meshes) -> Iterator[tuple[Runs, TrialRows]]:
     with _store() as store:
-        run = _find(store, params["run"], meshes)
-        yield store, TrialRows(run.run_id, _number(params, "trial", run.best_trial, 0, 1_000_000))
+        yield store, _trial_rows(_find(store, params["run"], meshes), params)
+
+
+def _trial_rows(run: KeptRun, params: Mapping[str, str]) -> TrialRows:
+    return TrialRows(run.run_id, _number(params, "trial", run.best_trial, 0, 1_000_000))
 
 
 def _number(params: Mapping[str, str], name: str, default: int, least: int, most: int) -> int:

@@ -2,25 +2,32 @@
 
 A forward is keyed by its state, inputs, model and settings, plus its occurrence number: an uncached model can respond
 differently to identical requests. A result is durable before the caller sees it. Exceptions are not stored, so failed
-calls run again.
+calls run again. The scores of the session's evaluations are stored too, as a job's are.
 """
 
 from __future__ import annotations
 
 import hashlib
+import sys
 import threading
 from collections import Counter
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
+import dspy
+
 from meshnode.core.serialization import pack, unpack
+from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.request import PreparedRun
 from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.score_history import ScoreRecorder
 from meshnode.evaluation.store.runs import Finished, check_run_id
 from meshnode.evaluation.store.trial_rows import all_rows
+from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
 from meshnode.programs.tasks.result import TaskError
 
 
@@ -32,6 +39,12 @@ def key_of(example: bytes, state: bytes) -> bytes:
     return whole.digest()
 
 
+def _script_name() -> str | None:
+    """Return the running script's file name; None in a notebook, and for `python -m PACKAGE`."""
+    name = Path(getattr(sys.modules.get("__main__"), "__file__", None) or "").name
+    return None if name in ("", "__main__.py") else name
+
+
 class ForwardJournal:
     """Stores the `forward` calls of one run. Thread-safe; call `close` when done.
 
@@ -39,7 +52,7 @@ class ForwardJournal:
     """
 
     def __init__(self, run: str, runs: str | None = None) -> None:
-        self._open_run = OpenRun(runs, PreparedRun(KIND, "*"), run_id=check_run_id(run))
+        self._open_run = OpenRun(runs, PreparedRun(KIND, _script_name() or run), run_id=check_run_id(run))
         self.run = run
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
@@ -51,9 +64,13 @@ class ForwardJournal:
         try:
             for finished in all_rows(self._open_run.store, run):
                 self._replies[finished.digest], self._next = finished.outcome, finished.index + 1
+            store = self._open_run.resumed_from
+            self._scores = ScoreRecorder(None if store is None else store.load_checkpoint(run))
         except BaseException as error:
             self._open_run.close(error)
             raise
+        self._observer = EvaluationObserver(self._add_evaluation)
+        self._observer.attach(dspy.Evaluate)
 
     def occurrence(self, key: bytes) -> bytes:
         """Return a unique key for the next occurrence of `key`."""
@@ -87,9 +104,17 @@ class ForwardJournal:
 
     def close(self, *, done: bool) -> None:
         """Record the run's final state and close the store."""
+        self._observer.detach(dspy.Evaluate)
         with self._open_run as run, self._lock:
             self._flush()
-            run.end("done" if done else "stopped", {"forwards": self._next, "resumed": self.resumed})
+            summary = {"forwards": self._next, "resumed": self.resumed, **self._scores.history.summary()}
+            run.end("done" if done else "stopped", summary)
+
+    def _add_evaluation(self, report: bytes) -> None:
+        with self._lock:
+            if self._scores.add([report], hide_in_text):
+                history = self._scores.history.checkpoint()
+                self._open_run.store.checkpoint(self.run, history.step, history.state)
 
     def _flush(self) -> None:
         self._open_run.add(self._unsaved)

@@ -1,4 +1,4 @@
-"""Makes a job's Python processes repeatable, then runs the `sitecustomize` that this one shadows.
+"""Makes a job's Python processes repeatable and observes DSPy, then runs the `sitecustomize` that this one shadows.
 
 This folder is first on a job's PYTHONPATH. Its modules run in the job's own interpreter, which may be as old as
 Python 3.8 and lack meshnode, so they use only the standard library.
@@ -25,4 +25,7 @@ if __name__ == "sitecustomize":
     if "_MESHNODE_JOB_SEED" in os.environ:
         for _name in ("_meshnode_callers", "_meshnode_seeds"):
             importlib.import_module(_name).install()
+        importlib.import_module("_meshnode_hooks").when_imported(
+            "dspy.evaluate.evaluate", lambda module: importlib.import_module("_meshnode_evaluations").install(module)
+        )
     _run_shadowed()

@@ -15,12 +15,13 @@ function formatEta(left) {
 function describeProgress(run) {
   const { failed = run.failed, infrastructure_failed: infrastructure, seconds_left: left } = run.progress ?? {};
   return [
-    `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.kind === "evaluation" ? "rows" : "trials"}`,
+    run.kind === "job" ? `${formatNumber(run.done)} responses` : `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.kind === "evaluation" ? "rows" : "trials"}`,
+    run.kind === "job" && run.score !== null && `best score ${run.score.toFixed(2)}`,
     failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
     left && `about ${formatEta(left)} left`,
     run.spent_usd !== null && `spent ${run.progress?.spent ? spentOf(run.progress.spent) : spentOf({ usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd })}`,
     run.budget !== null && `budget ${usd(run.budget)}`,
-    run.status === "running" && `coordinator ${isolate(run.owner)}`,
+    run.status === "running" && `${run.kind === "job" ? "on" : "coordinator"} ${isolate(run.owner)}`,
     run.by && `by ${isolate(run.by)}`,
   ].filter(Boolean).join(" · ");
 }
@@ -41,6 +42,7 @@ function drawDetachedRuns(runs) {
     setText(status, run.status);
     set(status, "data-state", { done: "good", failed: "bad" }[run.status]);
     cancel.hidden = !isUnfinished(run);
+    bar.hidden = run.kind === "job"; // it has no known total
     bar.value = run.done;
     setText(details, describeProgress(run));
     showText(reason, run.reason);

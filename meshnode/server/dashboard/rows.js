@@ -23,12 +23,12 @@ class Rows {
     return matchMedia("(max-width: 640px)").matches ? 76 : 38;
   }
 
-  show(order) {
+  show(order, keepsPosition = false) {
     this.order = order;
     this.at = Math.min(this.at, Math.max(0, order.length - 1));
     $("grid-inside").style.height = `${order.length * this.height}px`;
     $("grid").style.height = `min(68vh, ${Math.max(1, order.length) * this.height + 2}px)`;
-    $("grid").scrollTop = 0;
+    if (!keepsPosition) $("grid").scrollTop = 0;
     this.draw();
   }
 

@@ -5,9 +5,13 @@ const place = location.pathname.split("/").map(decodeURIComponent); // "", "runs
 const node = new URLSearchParams(location.search).get("node") ?? "";
 const POLL_MS = 3000;
 
-async function request(path, given = {}) {
+function request(path, given = {}) {
   const query = new URLSearchParams({ ...(node ? { node } : {}), ...given });
-  const response = await fetch(`/data${path}${query.size ? `?${query}` : ""}`);
+  return fetchJson(`/data${path}${query.size ? `?${query}` : ""}`);
+}
+
+async function fetchJson(url) {
+  const response = await fetch(url);
   if (response.status === 401) showSignIn();
   const reported = await response.json();
   if (!response.ok) throw new Error(reported.error.message);
@@ -50,7 +54,7 @@ async function showList() {
     const shown = runs.filter((one) => !wanted || [one.program, one.kind, runStatusOf(one), one.by, one.metric, one.run_id, one.node_name, one.name, one.model].join(" ").toLowerCase().includes(wanted));
     drawTradeoff(shown, urlOf);
     sync($("run-rows"), shown, (one) => one.run_id, (one) => {
-      const box = make("input", { type: "checkbox", "aria-label": `Compare ${one.run_id}` });
+      const box = make("input", { type: "checkbox", "aria-label": `Compare ${one.run_id}`, disabled: one.kind === "job" });
       box.addEventListener("change", () => {
         if (box.checked) picked.push(one);
         else picked.splice(picked.indexOf(one), 1);
@@ -89,26 +93,29 @@ const formatModelUsage = (models) => models.map((one) => `${isolate(one.model)}:
 
 // --- one run ----------------------------------------------------------------------------------------------------
 
-// `meshnode run` and named DSPy runs store predictions without scores.
+// The rows of `meshnode run`, jobs and named DSPy runs have no scores.
 function isScored(run) {
-  return run.kind !== "dspy" && run.metric !== NO_METRIC;
+  return !["dspy", "job"].includes(run.kind) && run.metric !== NO_METRIC;
 }
 
 async function showRun(id) {
   let run = await request(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
-  document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.run_id} · meshnode`;
+  document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;
   for (const section of ["about", "rows"]) $(section).hidden = false;
   showCommands(`meshnode runs show ${run.run_id} --rows`, `meshnode.runs.load("${run.run_id}")`);
+  const job = run.kind === "job" ? new JobPage(run) : null, history = new ScoreHistory();
+  $("rows").classList.toggle("unscored", !isScored(run));
   const rows = new Rows((at) => request(`/runs/${id}/rows`, { at: at.join(","), trial }), labelRow);
   rows.onOpen = async (index) => {
     const [row] = await request(`/runs/${id}/rows`, { at: index, trial, whole: 1 });
     if (!row) return;
+    if (job) return showRequest(row);
     const parts = [["Input", row.input], ...(row.error ? [[row.error.said, row.error.traceback || "no traceback"]] : []), [row.truncated ? "Output, truncated by max_tokens" : "Output", row.output], ...(row.feedback ? [["Feedback", row.feedback]] : []), ...row.steps.map(([name, inputs, outputs], i) => [`Step ${i + 1}: ${name}`, { in: readable(inputs), out: readable(outputs) }])];
     const asked = formatModelUsage(row.models);
     showRow(`Example ${row.index}`, [["score", isScored(run) ? scoreText(row.score) : "–"], ...Object.entries(row.scores ?? {}).map(([name, score]) => [`score ${name}`, scoreText(score)]), ["time", seconds(row.seconds)], ["node", row.node || "–"], ["finished", row.at ? new Date(row.at * 1000).toLocaleString() : "–"], ...(asked ? [["models", asked]] : [])], parts);
   };
 
-  const select = () => {
+  const select = (keepsPosition = false) => {
     if (!scores) return;
     const failed = $("only-failed").checked ? new Set(scores.failed) : null, found = hits && new Set(hits), chosen = [];
     scores.index.forEach((index, i) => {
@@ -121,7 +128,7 @@ async function showRun(id) {
     scoreOf = new Map(chosen);
     failedOf = new Set(scores.failed);
     setText($("rows-count"), `${chosen.length === scores.index.length ? "" : `${formatNumber(chosen.length)} of `}${formatNumber(scores.index.length)}`);
-    rows.show(chosen.map(([index]) => index));
+    rows.show(chosen.map(([index]) => index), keepsPosition);
     drawHistogram(histogramOf(scores.score), bar?.text ?? null, (one) => {
       bar = one;
       select();
@@ -134,9 +141,11 @@ async function showRun(id) {
       scores = await request(`/runs/${id}/scores`, { trial });
       $("spread").hidden = !scores.index.length || !isScored(run);
       setText($("spread-count"), `${formatNumber(scores.index.length)} examples`);
-      select();
+      select(!run.trials.length);
     }
-    drawAbout(run);
+    history.show(run);
+    if (job) await job.refresh(run);
+    else drawAbout(run);
   };
 
   const pick = (number) => {
@@ -156,7 +165,7 @@ async function showRun(id) {
       select();
     }, 250);
   });
-  for (const control of ["only-failed", "order"]) $(control).addEventListener("change", select);
+  for (const control of ["only-failed", "order"]) $(control).addEventListener("change", () => select());
   $("row-before").onclick = () => rows.open(rows.at - 1);
   $("row-after").onclick = () => rows.open(rows.at + 1);
 
@@ -170,9 +179,14 @@ async function showRun(id) {
   while (["queued", "running", "paused"].includes(runStatusOf(run))) {
     await new Promise((wake) => setTimeout(wake, POLL_MS));
     if (document.hidden) continue;
-    run = await request(`/runs/${id}`);
-    if (run.trials.length) drawTrials(run, pick);
-    await refresh();
+    try {
+      run = await request(`/runs/${run.run_id}`);
+      if (run.trials.length) drawTrials(run, pick);
+      await refresh();
+      $("trouble").hidden = true;
+    } catch (error) {
+      showError(error); // the run may be moving to another host
+    }
   }
 }
 
@@ -185,19 +199,24 @@ function labelRow(element, index, row) {
   set(meter, "title", `score ${scoreText(score)}`);
   set(element, "class", `one${failedOf.has(index) ? " failed" : ""}`);
   set(element, "aria-label", row ? `Example ${index}, score ${scoreText(score)}: ${row.input ?? ""}; expected ${row.wanted || "not specified"}; ${row.error ?? row.output ?? ""}` : `Example ${index}`);
+  if ($("rows").matches(".requests")) set(element, "aria-label", `Request ${index}: ${row?.input ?? ""}; ${row?.error ?? row?.output ?? ""}`);
   setText(input, row?.input ?? "");
   setText(wanted, row?.wanted ?? "");
   setText(output, row ? `${row.truncated ? "[truncated] " : ""}${row.error ?? row.output ?? ""}` : "…");
 }
 
-function drawAbout(run) {
+function drawHeading(run) {
   setText($("about-title"), run.program);
   setText($("where"), run.run_id);
   setText($("about-state"), runStatusOf(run));
   $("about-go-on").hidden = !run.go_on;
   setText($("about-go-on"), run.go_on ? `To resume this run, ${run.go_on}.` : "");
   set($("about-state"), "data-state", { done: "good", failed: "bad" }[runStatusOf(run)]);
-  const displayed = [["score", isScored(run) ? run.score.toFixed(2) : "–"]];
+}
+
+function drawAbout(run) {
+  drawHeading(run);
+  const displayed = [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"]];
   if (run.trials.length) displayed.push(["baseline", String(run.summary.base_score ?? "–")], ["trials", String(run.trials.length)]);
   else displayed.push(["examples", formatNumber(run.done)], ["failed", String(run.failed)]);
   if (isScored(run) && run.interval) displayed.push(["95 % interval", run.interval.map((bound) => bound.toFixed(2)).join(" to ")]);

@@ -37,6 +37,8 @@ _SCRIPTS = (
     "dashboard.js",
     "rows.js",
     "trials.js",
+    "scores.js",
+    "job.js",
     "beside.js",
     "tradeoff.js",
     "runs.js",

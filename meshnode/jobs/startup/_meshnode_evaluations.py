@@ -1,0 +1,71 @@
+"""Reports the score, size and instructions of each `dspy.Evaluate` call. MIPROv2 and GEPA evaluate through it.
+
+The callback belongs to the `Evaluate` class instead of DSPy's settings. So `dspy.configure(callbacks=…)` does not
+remove it, and the calls of modules and models stay on their faster path without callbacks.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+FILE = "_MESHNODE_JOB_EVALUATIONS"  # the variable that names the file to append reports to
+MAX_REPORT_BYTES = 1 << 20
+
+
+class EvaluationObserver:
+    """A DSPy callback that never raises. report: gets one line of JSON; see `meshnode.evaluation.score_history`."""
+
+    def __init__(self, report: Callable[[bytes], object]) -> None:
+        self._report = report
+        self._started: dict[str, dict[str, Any]] = {}
+
+    def attach(self, evaluate_class: Any) -> None:
+        """Observe all instances of `dspy.Evaluate`."""
+        evaluate_class.callbacks = [*getattr(evaluate_class, "callbacks", ()), self]
+
+    def detach(self, evaluate_class: Any) -> None:
+        """Undo `attach`."""
+        evaluate_class.callbacks = [one for one in evaluate_class.callbacks if one is not self]
+
+    def on_evaluate_start(self, call_id: str, instance: Any, inputs: dict[str, Any]) -> None:
+        """Note the program now, since an optimizer may change it."""
+        with suppress(Exception):
+            examples = instance.devset if inputs.get("devset") is None else inputs["devset"]
+            report = self._started[call_id] = {"examples": len(examples)}
+            predictors = inputs["program"].named_predictors()  # a plain function has none
+            report["instructions"] = {str(name): str(one.signature.instructions) for name, one in predictors}
+            report["demos"] = sum(len(one.demos) for _, one in predictors)
+
+    def on_evaluate_end(self, call_id: str, outputs: Any, exception: BaseException | None = None) -> None:
+        """Report an evaluation that has completed."""
+        with suppress(Exception):
+            report = self._started.pop(call_id)
+            if exception is None:
+                score = outputs[0] if isinstance(outputs, tuple) else getattr(outputs, "score", outputs)  # DSPy 2 or 3
+                report.update(score=float(score), at=time.time())
+                line = _encode(report)
+                # A cut could leave half a secret, which redaction would miss.
+                self._report(line if len(line) <= MAX_REPORT_BYTES else _encode({**report, "instructions": {}}))
+
+
+def _encode(report: dict[str, Any]) -> bytes:
+    return json.dumps(report, ensure_ascii=False, allow_nan=False).encode(errors="replace") + b"\n"
+
+
+def _append_to_file(line: bytes) -> None:
+    file = os.open(os.environ[FILE], os.O_WRONLY | os.O_APPEND)
+    try:
+        os.write(file, line)  # one write, so that the lines of threads and processes do not mix
+    finally:
+        os.close(file)
+
+
+def install(module: Any) -> None:
+    """Report this process's evaluations to its job. module: the one that defines `Evaluate`."""
+    with suppress(AttributeError, TypeError):
+        EvaluationObserver(_append_to_file).attach(module.Evaluate)

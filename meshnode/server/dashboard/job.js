@@ -1,0 +1,119 @@
+// A job's page: its status, spend, replay counts, files and live log. Its rows are requests and responses.
+"use strict";
+
+const LOG_POLL_MS = 1000;
+const LOG_TAIL = 512 << 10; // the page shows about this many bytes from the end
+const MAX_FILES_SHOWN = 500;
+
+// Render terminal output as plain text: drop colour codes, and let a progress bar overwrite its line.
+function terminalText(output) {
+  const lines = output.replace(/\x1b\[[0-?]*[ -/]*[@-~]/g, "").split("\n");
+  return lines.map((line) => line.split("\r").findLast(Boolean) ?? "").join("\n");
+}
+
+class JobPage {
+  constructor(run) {
+    this.id = run.run_id;
+    this.isInMesh = Boolean(run.settings.detached); // `submit --here` stores a job outside the mesh
+    this.output = "";
+    $("rows").classList.add("requests");
+    setText($("rows-title"), "Requests and responses");
+    ["row", "", "last message", "model", "response"].forEach((name, i) => setText($("row-names").children[i], name));
+    $("about-program").hidden = $("about-conditions").hidden = true;
+    $("files").hidden = false;
+    $("log").hidden = !this.isInMesh;
+    if (this.isInMesh) void this.followLog();
+  }
+
+  async refresh(run) {
+    const [status, result] = this.isInMesh ? await Promise.all([`/detached-runs/${this.id}`, `/jobs/${this.id}`].map(fetchJson)) : [];
+    drawHeading(status ? { ...run, standing: status.status } : run);
+    $("about-reason").hidden = !status?.reason;
+    setText($("about-reason"), status?.reason ?? "");
+    const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
+    const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);
+    const { exit_code: code, seconds: duration, replay } = result ?? run.summary;
+    drawStats($("about-figures"), [
+      bestScoreOf(run),
+      ["spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
+      budget && ["budget", usd(budget)],
+      ["requests", formatNumber(run.done)],
+      run.failed && ["failed", formatNumber(run.failed)],
+      replay && ["replayed", `${formatNumber(replay.replayed)} of ${formatNumber(replay.recorded)}${replay.has_diverged ? ", diverged" : ""}`],
+      Number.isInteger(code) && ["exit code", String(code)],
+      duration && ["duration", formatEta(duration)],
+      result?.attempts && [`attempt ${result.attempts} on`, result.host],
+      run.name && ["name", run.name],
+      ["started", new Date(run.created * 1000).toLocaleString()],
+      run.by && ["by", run.by],
+      run.models.length && ["models", formatModelUsage(run.models)],
+    ].filter(Boolean));
+    this.drawFiles(result?.files ?? [], status);
+  }
+
+  drawFiles(files, status) {
+    let note = "";
+    if (!status) note = `This job ran with --here, and saved its files there. Its log: meshnode logs ${this.id}`;
+    else if (!files.length) note = isUnfinished(status) ? "New and changed files appear when the attempt ends." : "The job created or changed no files.";
+    else if (files.length > MAX_FILES_SHOWN) note = `These are the first ${MAX_FILES_SHOWN}. For all: meshnode runs wait ${this.id} --out DIR`;
+    setText($("files-note"), note);
+    $("files-note").hidden = !note;
+    setText($("files-count"), files.length ? `${bytes(files.reduce((sum, one) => sum + one.size, 0))} in total` : "");
+    sync($("file-list"), files.slice(0, MAX_FILES_SHOWN), (one) => one.path, (one) => {
+      const names = one.path.split("/"), href = `/jobs/${this.id}/files/${names.map(encodeURIComponent).join("/")}`;
+      return make("li", {}, make("a", { href, download: names.at(-1) }, isolate(one.path)), make("span", { class: "aside" }));
+    }, (item, one) => setText(item.lastChild, bytes(one.size)));
+  }
+
+  // Polls for as long as the page is open, because a paused or failed job can be resumed.
+  async followLog() {
+    for (let offset = -LOG_TAIL; ; ) {
+      let wait = LOG_POLL_MS;
+      try {
+        if (!document.hidden) {
+          const piece = await fetchJson(`/jobs/${this.id}/log?offset=${offset}`);
+          this.appendLog(piece);
+          if (piece.size - piece.next > LOG_TAIL) [offset, this.output] = [-LOG_TAIL, ""]; // skip what would scroll out
+          else offset = piece.next;
+          if (piece.text && piece.next < piece.size) wait = 0;
+          else if (!piece.active) wait = 5 * LOG_POLL_MS;
+        }
+      } catch {
+        setText($("log-note"), "not updating: no copy of the job is reachable");
+      }
+      await new Promise((wake) => setTimeout(wake, wait));
+    }
+  }
+
+  appendLog({ text, size, active }) {
+    const notes = [active && "live", !size && "no output", size > LOG_TAIL && `only its end; for all of it: meshnode logs ${this.id}`];
+    setText($("log-note"), notes.filter(Boolean).join(" · "));
+    if (!text) return;
+    const log = $("log-text"), isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 20;
+    this.output = (this.output + text).slice(-LOG_TAIL);
+    setText(log, terminalText(this.output));
+    if (isAtEnd) log.scrollTop = log.scrollHeight;
+  }
+}
+
+const isObject = (value) => value !== null && typeof value === "object";
+
+// Return the text of a message's content, or the content itself if it has more than text.
+const textOf = (content) => (Array.isArray(content) && content.every((part) => typeof part?.text === "string") ? content.map((part) => part.text).join("\n") : content);
+
+// Split a chat, Responses or Anthropic request into titled parts, with one per message.
+function partsOfRequest(request) {
+  const field = ["messages", "input"].find((name) => Array.isArray(request?.[name]) && request[name].every((one) => isObject(one) && !Array.isArray(one)));
+  if (!field) return [["Request", request]];
+  const { [field]: messages, instructions, system = instructions, ...settings } = request;
+  const partOf = ({ role, content, ...rest }) => [role ? `Message: ${plain(role)}` : "Message", Object.keys(rest).length ? { content: textOf(content) ?? "", ...rest } : textOf(content)];
+  return [...(system ? [["Instructions", textOf(system)]] : []), ...messages.map(partOf), ["Settings", settings]];
+}
+
+// Show a request and its response in the row dialog.
+function showRequest(row) {
+  const { output = row.output, body, events } = isObject(row.output) ? row.output : {};
+  const response = row.error ? ["Error", row.error.said] : ["Response", output], raw = body ?? events;
+  const figures = [["time", seconds(row.seconds)], ["finished", new Date(row.at * 1000).toLocaleString()], ["usage", formatModelUsage(row.models)]];
+  showRow(`Request ${row.index}`, figures, [response, ...partsOfRequest(row.input), ...(raw ? [["Response as sent", pretty(readable(raw))]] : [])]);
+}

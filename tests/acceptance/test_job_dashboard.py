@@ -1,0 +1,109 @@
+"""An unmodified DSPy optimisation as a job, watched in the browser on another node and read with `meshnode runs`."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from tests.commands import ROOT
+from tests.e2e.conftest import cluster  # noqa: F401 - fixture
+from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
+
+MARKUP = "<img src=x onerror=alert(1)>"
+#: Runs the benchmark's script between an evaluation with markup everywhere and a gate.
+SCRIPT = f"""
+import os, pathlib, runpy, time
+import dspy
+
+dspy.configure(lm=dspy.LM("openai/gpt-4o-mini"), callbacks=[])
+print("\\033[1m{MARKUP}\\033[0m\\n10 %\\r100 %")
+examples = [dspy.Example(text="{MARKUP}").with_inputs("text")]
+dspy.Evaluate(devset=examples, metric=lambda *_: 1)(dspy.Predict(dspy.Signature("text -> team", "{MARKUP}")))
+while not os.path.exists(os.environ["GATE"]):
+    time.sleep(0.05)
+pathlib.Path("{MARKUP} #1?.txt").write_text("notes")
+runpy.run_path("tune.py")
+"""
+
+
+@pytest.fixture
+def vendor():
+    command = [sys.executable, "-m", "benchmarks.jobs.model", "0.02", "repeatable"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+        yield process.stdout.readline().strip()
+        process.kill()
+
+
+@pytest.mark.timeout(600)
+def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, cluster, page, complaints, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    project, key, gate = tmp_path / "project", tmp_path / "mesh.key", tmp_path / "gate"
+    project.mkdir()
+    (project / "job.py").write_text(SCRIPT)
+    (project / "tune.py").write_text((ROOT / "benchmarks/jobs/scripts/tune.py").read_text())
+    save_keys(key, KeyFile((make_key(),)))
+    cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
+    host = ("--accept-apps", str(tmp_path / "apps"), "--provider", "openai")
+    for name, flags in (("host", host), ("viewer", ("--role", "client"))):
+        cluster.environment["MESHNODE_RUNS"] = f"sqlite:///{tmp_path}/{name}.db"
+        seeds = (node.seed for node in cluster.nodes)
+        viewer = cluster.start(name, *seeds, app=None, arguments=("--mesh-key", str(key), *flags))
+    options = ("--node", "host", "--name", "tuning", "--budget-usd", "5", "--env", f"GATE={gate}")
+    cluster.meshnode("submit", *options, str(project / "job.py"), "gepa", "250", "1")
+
+    page.goto(f"http://{viewer.http}/runs")
+    expect(page.locator("#detached")).to_contain_text(re.compile(r"1 responses · best score 100.00 · spent \$0\.0"))
+    expect(page.locator("#run-rows")).to_contain_text("job, running")
+    page.locator("#run-rows").get_by_role("link", name="job.py gepa 250 1").click()
+    expect(page.locator("#log-text")).to_contain_text(f"{MARKUP}\n100 %")
+    expect(page.locator("#prompt")).to_contain_text(MARKUP)
+    expect(page.locator("#about-figures")).to_contain_text("budget$5.00")
+
+    gate.touch()
+    expect(page.locator("#about-state")).to_have_text(re.compile("done|failed"))
+    expect(page.locator("#log-text")).to_contain_text("took")
+    shown = cluster.json("runs", "show", "tuning", "--node", "viewer")
+    history, best = shown["score_history"], f"{shown['summary']['score']:.2f}"
+    assert {one["examples"] for one in history["evaluations"]} == {1, 3, 40}
+    assert any("Consider clue" in prompt.get("predict", "") for prompt in history["prompts"].values())
+    expect(page.locator("#about-figures")).to_contain_text(f"best score, on 40 examples{best}")
+    expect(page.locator("#history-chart circle")).to_have_count(len(history["evaluations"]))
+    expect(page.locator("#prompt-rows tr")).to_have_count(len(history["prompts"]))
+    page.locator("#prompt-rows tr").last.get_by_role("button").click()
+    expect(page.locator("#prompt")).to_contain_text(MARKUP)
+
+    with page.expect_download() as download:
+        page.get_by_role("link", name=f"{MARKUP} #1?.txt").click()
+    assert Path(download.value.path()).read_text() == "notes"
+    page.get_by_label("Search all rows").fill("onerror")
+    expect(page.locator("#grid .one")).to_have_count(1)
+    page.locator("#grid .one").click()
+    expect(page.get_by_role("dialog")).to_contain_text(
+        re.compile(f"Response.*Message: user.*{re.escape(MARKUP)}", re.S)
+    )
+    page.keyboard.press("Escape")
+    page.set_viewport_size({"width": 375, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth") == 375
+    assert not page.locator("main img, dialog img").count()
+    assert not complaints
+
+    def run(command, *more, check=True):
+        return cluster.meshnode(*command.split(), *more, "--node", "viewer", check=check)
+
+    assert re.search(rf"best score +{best}", run("runs status tuning").stdout)
+    assert re.search(rf"job +job.py gepa 250 1 +done +{best}", run("runs list").stdout)
+    assert f"{best}, the best on 40 examples" in run("runs show tuning").stdout
+    assert "About order" in run("runs show tuning --rows").stdout
+    run("runs export tuning --out", str(out := tmp_path / "requests.jsonl"))
+    first = json.loads(out.read_text().splitlines()[0])
+    assert MARKUP in json.dumps(first.get("input") or first["messages"])
+    assert ("team" in first["output"], "score" in first) == (True, False)
+    for command in ("runs diff tuning tuning", "runs rescore tuning --metric exact", "promote qa tuning"):
+        refused = run(command, check=False)
+        [line] = refused.stderr.splitlines()
+        assert (refused.returncode != 0, "job" in line) == (True, True)

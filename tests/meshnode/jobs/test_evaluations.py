@@ -1,0 +1,45 @@
+"""The DSPy evaluations of a job, from the script's report to the run's status."""
+
+from meshnode import runs
+from tests.meshnode.jobs.test_jobs import SECRET, lab, started  # noqa: F401 - fixture
+from tests.waiting import until
+
+#: Reports like the observer, without the time that importing DSPy takes. The last report follows the gate.
+SCRIPT = """
+import json, os, time
+
+def report(score, examples):
+    instructions = {"predict": "Search with " + os.environ["SEARCH"]}
+    with open(os.environ["_MESHNODE_JOB_EVALUATIONS"], "a") as file:
+        print(json.dumps(dict(score=score, examples=examples, at=time.time(), instructions=instructions)), file=file)
+
+report(50, 40)
+report(100, 3)
+print("started")
+while not os.path.exists(os.environ["GATE"]):
+    time.sleep(0.02)
+report(75, 40)
+"""
+
+
+async def test_scores_are_live_redacted_and_stored_once_across_attempts(lab):  # noqa: F811
+    node = await lab.start("host")
+    job = await lab.submit(node, SCRIPT, secrets={"SEARCH": SECRET})
+
+    def stored():
+        with runs.load(job.id, runs=node.detached.store.url) as run:
+            return run.run.summary.get("score"), run.score_history()
+
+    await until(lambda: len(stored()[1].evaluations) == 2)
+    assert stored()[0] == 50
+    await job.pause()
+    await until(lambda: not list((lab.folder / "host/jobs").iterdir()))
+    await job.resume()
+    await started(job, 2)
+    assert (await job.progress()).score == 50
+    lab.gate.touch()
+    await job.wait()
+    score, history = stored()
+    assert score == (await job.progress()).score == 75
+    assert [one.score for one in history.evaluations] == [50, 100, 75]
+    assert list(history.prompts.values()) == [{"predict": "Search with [hidden]"}]
