@@ -27,3 +27,14 @@ def wrap(module: str, name: str, wrapper: Callable[..., Any]) -> None:
                 setattr(loaded, name, wrapped)
 
     when_imported(module, replace)
+
+
+def wrap_class_method(module: str, kind: str, name: str, wrapper: Callable[..., Any]) -> None:
+    """Like `wrap`, for a class method. The wrapper's arguments start with the class."""
+
+    def replace() -> None:
+        owner = getattr(sys.modules[module], kind, object)
+        if isinstance(original := vars(owner).get(name), classmethod):
+            setattr(owner, name, classmethod(functools.partial(wrapper, original.__func__)))
+
+    when_imported(module, replace)

@@ -15,8 +15,10 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import dspy
+
 from meshnode.integrations import dspy_provider
-from meshnode.integrations.dspy_hooks import EXECUTION, wrap
+from meshnode.integrations.dspy_hooks import EXECUTION, wrap, wrap_class_method
 from meshnode.integrations.dspy_provider import PREFIX
 from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE
 from meshnode.models.upstream_identity import Upstream
@@ -34,6 +36,8 @@ def install() -> None:
     wrap("dspy.clients.capabilities", "_capabilities", _capabilities)
     wrap("dspy.clients.capabilities", "tool_result_media", _as_stand_in)
     wrap("dspy.clients.requests", "build_request", _build_request)
+    for module, kind in (("reasoning", "Reasoning"), ("citation", "Citations")):  # in DSPy 3.4, they read the name
+        wrap_class_method(f"dspy.adapters.types.{module}", kind, "adapt_to_native_lm_feature", _with_stand_ins)
     wrap(EXECUTION, "prepare", _prepare)
     wrap(EXECUTION, "execute", _execute)
     wrap(EXECUTION, "aexecute", _execute)
@@ -129,6 +133,10 @@ def _as_stand_in(original: Callable[..., Any], lm: Any, *args: Any, **options: A
     return original(stand_in, *args, **options)
 
 
+def _with_stand_ins(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    return original(*(_stand_in(one) if isinstance(one, dspy.LM) else one for one in args), **options)
+
+
 def _build_request(original: Callable[..., Any], lm: Any, *args: Any, **options: Any) -> Any:
     stand_in = _stand_in(lm)
     request = original(stand_in, *args, **options)
@@ -156,12 +164,14 @@ def _execute(original: Callable[..., Any], lm: Any, call: Any) -> Any:
     return original(getattr(call, "stand_in", lm), call)
 
 
-def _engine(original: Callable[..., Any], lm: Any, *args: Any) -> Any:
+def _engine(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> Any:
     """Resolve the API key for LiteLLM, which gets an engine for each call and cannot take a function."""
-    selected = original(lm, *args)
+    selected = original(lm, call, *args)
     client = getattr(selected[0], "client_options", {})
     if _MESH_NAME in vars(lm) and callable(client.get("api_key")):
         client["api_key"] = client["api_key"]()
         if lm.model.startswith("anthropic/") and "api_base" in client:  # LiteLLM appends the version itself
             client["api_base"] = client["api_base"].removesuffix("/v1")
+        if hasattr(call, "legacy"):  # DSPy 3.4 passes these arguments to LiteLLM, instead of the engine's
+            call.legacy |= {name: client[name] for name in ("api_key", "api_base") if name in client}
     return selected

@@ -56,6 +56,8 @@ async def until_revoked(state: State, user: str) -> AsyncIterator[None]:
         yield
         return
 
+    timer: asyncio.TimerHandle
+
     def is_revoked() -> bool:
         return state.machine.api_keys.with_digest(key.digest) is None
 

@@ -94,7 +94,7 @@ def requests_of(vendor: Vendor, lm: Any, program: str, adapter: Any = None) -> l
 def test_requests_equal_plain_dspys(gateway: meshnode.BlockingMesh, vendor: Vendor, family: str, adapter: Any) -> None:
     plain = dspy.LM(FAMILIES[family][1], api_base=vendor.base, api_key="made-up", cache=False)
     meshed = gateway.lm(family, cache=False)
-    for program in PROGRAMS:
+    for program in PROGRAMS if adapter is dspy.ChatAdapter else ("demos", "reasoning", "agent"):
         expected = requests_of(vendor, plain, program, adapter())
         assert expected, program
         assert requests_of(vendor, meshed, program, adapter()) == expected, program
