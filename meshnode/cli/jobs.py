@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 @click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
 @click.option("--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable of yours, encrypted.")
 @click.option("--env", metavar="NAME=VALUE", multiple=True, help="Set a variable that is not secret.")
+@click.option("--input", "stdin", metavar="TEXT", multiple=True, help="A line for input() to read; repeat for more.")
 @click.option("--timeout", metavar="DURATION", help="End the command after this long, such as 90, 30m or 12h.")
 @click.option(
     "--restart",
@@ -77,6 +78,7 @@ def submit(
     options = given | {
         "tags": pairs_of(given["tags"], "--tag", "gpu=yes"),
         "env": pairs_of(given["env"], "--env", "LOG_LEVEL=debug"),
+        "stdin": "".join(f"{line}\n" for line in given["stdin"]),
         "secrets": _values_of(secrets),
         "timeout_s": None if timeout is None else seconds_of(timeout, "--timeout"),
         "by": user_at_host(),

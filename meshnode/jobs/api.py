@@ -238,6 +238,7 @@ async def _deltas(
         script=request.script,
         seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed,
         env=request.env,
+        stdin=request.stdin,
         secrets=sorted(request.secrets),
         tags=request.tags,
         timeout_s=request.timeout_s,

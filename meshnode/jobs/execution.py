@@ -200,6 +200,7 @@ class Execution:
             writable=[workspace.root, workspace.temporary],
             max_bytes=self._site.max_bytes,
             timeout_s=spec.timeout_s,
+            stdin=spec.stdin,
         )
 
     async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:

@@ -34,6 +34,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     script: str | None = None
     seed: int = 0
     env: dict[str, str] = {}
+    stdin: str = ""
     secrets: list[str] = []
     tags: dict[str, str] = {}
     timeout_s: float | None = None

@@ -32,6 +32,7 @@ class Launch:
     writable: Sequence[Path]
     max_bytes: int
     timeout_s: float | None
+    stdin: str = ""
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,7 @@ async def run_command(launch: Launch, log: JobLog) -> Ending:
 def _order(launch: Launch, mark: str) -> bytes:
     order = {
         "command": list(launch.command),
+        "stdin": launch.stdin,
         "folder": str(launch.folder),
         "environment": {**launch.environment, process_tree.VARIABLE: mark},
         "writable": list(map(str, launch.writable)),

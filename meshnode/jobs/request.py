@@ -13,6 +13,7 @@ from typing import Any, TypedDict
 import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.text.redaction import Redaction
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.budget import budget_limit
 from meshnode.evaluation.options import is_run_name
@@ -33,7 +34,7 @@ class JobOptions(TypedDict, total=False):
     tags: those that its host must have. secrets, env: environment variables; secrets are encrypted and redacted.
     timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
     reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
-    by: who submitted it; by default, USER@HOST.
+    by: who submitted it; by default, USER@HOST. stdin: the text that the command reads, for example with `input()`.
     """
 
     name: str | None
@@ -41,6 +42,7 @@ class JobOptions(TypedDict, total=False):
     tags: Mapping[str, str]
     secrets: Mapping[str, str]
     env: Mapping[str, str]
+    stdin: str
     timeout_s: float | None
     restart: Restart
     reuse: str | None
@@ -58,6 +60,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     tags: dict[str, str] = {}
     secrets: dict[str, str] = {}
     env: dict[str, str] = {}
+    stdin: str = ""
     timeout_s: float | None = None
     restart: Restart = "always"
     reuse: str | None = None
@@ -100,13 +103,15 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         variables = self.env | self.secrets
         if invalid := [name for name in variables if not _VARIABLE.fullmatch(name)]:
             raise InvalidInput(f"{invalid[0].partition('=')[0]!r} cannot name a variable; use letters, digits and '_'")
-        words = [*self.command, *variables, *variables.values()]
+        words = [*self.command, self.stdin, *variables, *variables.values()]
         if any("\0" in word for word in words):
             raise InvalidInput("an argument or a variable contains a NUL character; remove it")
         if sum(map(len, words)) > MAX_ARGUMENT_BYTES:
             raise TooLarge(f"a job's arguments and variables may have {MAX_ARGUMENT_BYTES >> 10} KiB; use a file")
+        if Redaction().text(self.stdin) != self.stdin:
+            raise InvalidInput("the input is stored unencrypted; a job needs no API key, so give a placeholder instead")
         for name, secret in self.secrets.items():
-            if len(secret) >= 8 and any(secret in word for word in (*self.command, *self.env.values())):
+            if len(secret) >= 8 and any(secret in word for word in (*self.command, self.stdin, *self.env.values())):
                 raise InvalidInput(f"the command or env contains the secret {name}; let the job read the variable")
 
 

@@ -20,8 +20,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
-from typing import Any
+from typing import IO, Any
 
 import psutil
 
@@ -46,7 +47,7 @@ def main() -> None:
             order["command"],
             cwd=order["folder"],
             env=order["environment"],
-            stdin=subprocess.DEVNULL,
+            stdin=_file_with(order["stdin"]) if order["stdin"] else subprocess.DEVNULL,
             stdout=sys.stderr,
             start_new_session=True,
             preexec_fn=limits.apply,
@@ -62,6 +63,14 @@ def main() -> None:
         ending = {"code": code if code >= 0 else 128 - code, "limit": limit}
     with contextlib.suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), json.dumps(ending).encode())
+
+
+def _file_with(text: str) -> IO[bytes]:
+    """Return an unnamed file to read the text from. A pipe would block if the command did not read it."""
+    file = tempfile.TemporaryFile()  # noqa: SIM115 # closed when it is dropped
+    file.write(text.encode())
+    file.seek(0)
+    return file
 
 
 class _Limits:

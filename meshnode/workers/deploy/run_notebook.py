@@ -5,6 +5,7 @@ This is a script for the project's interpreter, so it imports nothing of meshnod
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import sys
@@ -19,9 +20,21 @@ from nbclient import NotebookClient
 from nbclient.exceptions import CellExecutionError, DeadKernelError
 
 _COLOR = re.compile(r"\x1b\[[\d;]*m")
+_END_OF_FILE = "\x04"  # ipykernel raises EOFError for it
 
 
 class _StreamingClient(NotebookClient):
+    """Connects the cells to this process's standard streams."""
+
+    async def async_execute_cell(self, *args: Any, **kwargs: Any) -> Any:
+        assert self.kc is not None
+        self.kc.allow_stdin = True
+        replying = asyncio.create_task(_reply_to_prompts(self.kc))
+        try:
+            return await super().async_execute_cell(*args, **kwargs)
+        finally:
+            replying.cancel()
+
     def output(self, outs: Any, msg: dict[str, Any], display_id: str | None, cell_index: int) -> Any:
         content = msg["content"]
         if msg["msg_type"] == "stream":
@@ -31,6 +44,14 @@ class _StreamingClient(NotebookClient):
         elif text := content.get("data", {}).get("text/plain"):
             sys.stdout.write(f"{text}\n")
         return super().output(outs, msg, display_id, cell_index)
+
+
+async def _reply_to_prompts(kernel: Any) -> None:
+    """Give each call of `input` or `getpass` the next line of stdin."""
+    while request := await kernel.get_stdin_msg():
+        sys.stdout.write(f"{request['content']['prompt']}\n")
+        line = sys.stdin.readline()
+        kernel.input(line.removesuffix("\n") if line else _END_OF_FILE)
 
 
 def main(source: Path, target: Path) -> int | str:

@@ -184,3 +184,10 @@ async def test_a_jobs_budget_is_in_force_before_its_script_starts(lab):
     assert host.mesh.state.machine.ledger.rules(f"run {job.id}").money == 2 * NANO
     lab.gate.touch()
     await job.wait()
+
+
+async def test_a_script_reads_the_submitted_input(lab):
+    script = "import getpass, sys; print([input(), getpass.getpass(), len(sys.stdin.read())])"
+    job = await lab.submit(await lab.start("a"), script, stdin="né\nplaceholder\n" + "more " * 20_000)
+    assert (await job.wait()).exit_code == 0
+    assert "['né', 'placeholder', 100000]" in await log_of(job)

@@ -143,7 +143,7 @@ def test_pip_settings_are_translated_and_uvs_own_win(tmp_path):
 
 
 async def test_notebook_streams_its_output_and_leaves_a_copy_after_a_failure(tmp_path):
-    sources = ["import helper; print(helper.NAME)", "6 * 7", "1 / 0", "print('never')"]
+    sources = ["import helper; print(helper.NAME)", "int(input('n?')) * 7", "input()", "print('never')"]
     stale = [{"output_type": "stream", "name": "stdout", "text": "stale"}]
     cells = [
         {"cell_type": "code", "source": source, "metadata": {}, "outputs": stale, "execution_count": 1}
@@ -156,9 +156,10 @@ async def test_notebook_streams_its_output_and_leaves_a_copy_after_a_failure(tmp
     async with cache.environment(folder, "lab/tune.ipynb", on_output=print, extra=NOTEBOOK_PACKAGES[:2]) as environment:
         command = notebook_command(environment, "lab/tune.ipynb")
         variables = {**environment.variables, "HOME": str(tmp_path)}
-        done = await asyncio.to_thread(subprocess.run, command, cwd=folder, env=variables, capture_output=True)
-    assert (done.returncode, done.stdout) == (1, b"hello\n42\n"), done.stderr
-    assert b"ZeroDivisionError" in done.stderr
+        options = {"cwd": folder, "env": variables, "input": b"6\n", "capture_output": True}
+        done = await asyncio.to_thread(subprocess.run, command, **options)
+    assert (done.returncode, done.stdout) == (1, b"hello\nn?\n42\n\n"), done.stderr
+    assert b"EOFError" in done.stderr
     executed = json.loads((folder / "lab/tune.executed.ipynb").read_text())
     kinds = [[output["output_type"] for output in cell["outputs"]] for cell in executed["cells"]]
     assert kinds == [["stream"], ["execute_result"], ["error"], []]
