@@ -13,6 +13,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from meshnode.core.text.redaction import url_secrets
+
 _INHERITED = re.compile(
     r"""(?x) PATH | HOME | USER | LANG | LC_\w+ | TMPDIR | XDG_(CONFIG|DATA|CACHE)_(HOME|DIRS) | NETRC
     | (?i:(https?|all|no)_proxy) | SSL_(CERT_FILE|CERT_DIR|CLIENT_CERT) | (REQUESTS|CURL)_CA_BUNDLE | GIT_SSL_CAINFO
@@ -48,6 +50,15 @@ def installer_settings(environ: Mapping[str, str], *, has_own_index: bool = Fals
         variables["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # pip's rule: the best version across all indexes
     variables |= {name: value for name, value in environ.items() if _INHERITED.fullmatch(name)}
     return variables, ["--no-index"] if pip.get("no-index", "").lower() in ("1", "true", "yes", "on") else []
+
+
+def pip_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the host's index settings for a job's own pip, which cannot see its home. Omits those with a password."""
+    return {
+        f"PIP_{name.upper().replace('-', '_')}": " ".join(value.split())
+        for name, value in _pip_settings(environ).items()
+        if name in (*_UV_VARIABLES, "find-links", "no-index") and not url_secrets(value)
+    }
 
 
 def _pip_settings(environ: Mapping[str, str]) -> dict[str, str]:

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from meshnode.workers.deploy.installer_settings import pip_variables
 from meshnode.workers.deploy.requirements import Requirements
 
 VENV = "venv"
@@ -76,7 +77,8 @@ def create_overlay(overlay: Path, entry: Path | None, needs: Requirements) -> En
         lines += [f"import site; site.addsitedir({folder!a})" for folder in _node_site_folders()]
     (packages / "~base.pth").write_text("\n".join(lines) + "\n")  # sorts last, so that the checkout comes first
     path = _search_path(str(scripts), *([os.path.dirname(sys.executable)] if uses_node else []))
-    return Environment(str(scripts / "python"), {"PATH": path, "VIRTUAL_ENV": str(overlay)})
+    variables = {"PATH": path, "VIRTUAL_ENV": str(overlay), **pip_variables(os.environ)}
+    return Environment(str(scripts / "python"), variables)
 
 
 def _copy_scripts(venv: Path, overlay: Path) -> None:

@@ -142,6 +142,16 @@ def test_pip_settings_are_translated_and_uvs_own_win(tmp_path):
     assert "UV_INDEX_URL" not in installer_settings(host, has_own_index=True)[0]
 
 
+async def test_a_jobs_own_pip_gets_the_hosts_indexes_without_passwords(run, tmp_path, monkeypatch):
+    (tmp_path / "pip.conf").write_text("[global]\ntrusted-host = mirror\nextra-index-url = http://me:hunter22@mirror/")
+    monkeypatch.setenv("PIP_CONFIG_FILE", str(tmp_path / "pip.conf"))
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.delenv("PIP_EXTRA_INDEX_URL", raising=False)
+    output, _ = await run("a", {"tune.py": "", "requirements.txt": "greeting"}, "env")
+    assert {"PIP_TRUSTED_HOST=mirror", "PIP_NO_INDEX=1"} <= set(output.split())
+    assert "hunter22" not in output
+
+
 async def test_notebook_streams_its_output_and_leaves_a_copy_after_a_failure(tmp_path):
     sources = ["import helper; print(helper.NAME)", "int(input('n?')) * 7", "input()", "print('never')"]
     stale = [{"output_type": "stream", "name": "stdout", "text": "stale"}]
