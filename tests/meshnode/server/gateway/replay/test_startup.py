@@ -83,3 +83,16 @@ async def test_concurrent_samples_return_to_the_same_threads_and_tasks(job: Job)
     again, gateway = await job.output(SAMPLES)
     assert len(set(json.loads(first))) == gateway.report.replayed == len(job.server.asked) == 16
     assert again == first
+
+
+def test_a_formatted_traceback_is_the_same_in_every_folder(tmp_path: Path) -> None:
+    script = "import json, traceback\ntry: json.loads('')\nexcept ValueError: print(traceback.format_exc())"
+    texts = set()
+    for folder in (tmp_path / "one", tmp_path / "another"):
+        folder.mkdir()
+        (folder / "agent.py").write_text(script)
+        environment = {"PYTHONPATH": str(STARTUP), "_MESHNODE_JOB_SEED": "1"}
+        texts.add(subprocess.check_output([sys.executable, "agent.py"], cwd=folder, env=environment, text=True))
+    [text] = texts
+    assert 'File "agent.py", line 2' in text
+    assert 'File "json/decoder.py"' in text
