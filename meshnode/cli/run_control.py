@@ -33,7 +33,7 @@ RETRY_S = 1.0
 def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
     """Show the progress of one detached run, or of all."""
     if run is not None and (attached := attached_run(run, node)) is not None:
-        _print_attached(get(node, f"/data/runs/{attached}/records"), as_json=as_json)
+        _print_attached(_attached_status(attached, node), as_json=as_json)
     elif run is not None:
         print_run_status(get(node, _path(run)), as_json=as_json)
     elif as_json:
@@ -85,6 +85,9 @@ def wait(
     from meshnode.cli.run_rows import print_warnings
     from meshnode.evaluation.options import NO_METRIC
 
+    if out is None and junit is None and (attached := attached_run(run, node)) is not None:
+        _wait_for_attached(attached, node, fail_under, as_json=as_json)
+        return
     found = get(node, _detached_path(run, node))
     if found["kind"] == "job":
         if junit is not None or fail_under is not None:
@@ -183,19 +186,37 @@ def _detached_path(run: str, node: NodeTarget) -> str:
     return _path(run)
 
 
-def _print_attached(fields: dict[str, Any], *, as_json: bool) -> None:
+def _attached_status(run_id: str, node: NodeTarget) -> dict[str, Any]:
     import msgspec
 
     from meshnode.evaluation.store.run_liveness import run_status
     from meshnode.evaluation.store.runs import NAME, Run
 
-    run = msgspec.convert(fields, Run)
+    run = msgspec.convert(get(node, f"/data/runs/{run_id}/records"), Run)
+    figures = {key: (run.summary or {}).get(key) for key in ("score", "examples", "failed")}
     shown = {"run": run.run_id, "name": run.settings.get(NAME, ""), "status": run_status(run)}
+    return {**shown, **figures, "kind": run.kind, "program": run.program, "detached": False}
+
+
+def _print_attached(status: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
-        print_json({**shown, "kind": run.kind, "program": run.program, "detached": False})
+        print_json(status)
     else:
+        score = None if status["score"] is None else f"{status['score']:.2f}"
+        shown = {key: status[key] for key in ("run", "name", "status")} | {"score": score}
         print_pairs({key: value for key, value in shown.items() if value})
-        print_status(f"this run is not detached; `meshnode runs show {run.run_id}` has its details")
+        print_status(f"this run is not detached; `meshnode runs show {status['run']}` has its details")
+
+
+def _wait_for_attached(run_id: str, node: NodeTarget, fail_under: float | None, *, as_json: bool) -> None:
+    from meshnode.cli.evaluate import EXIT_FAILED, exit_by_score
+
+    while (status := _attached_status(run_id, node))["status"] == "running":
+        time.sleep(RETRY_S)
+    _print_attached(status, as_json=as_json)
+    if status["status"] != "done":
+        click.get_current_context().exit(EXIT_FAILED)
+    exit_by_score([status | {"score": status["score"] or 0.0, "failed": status["failed"] or 0}], fail_under)
 
 
 def _path(run: str) -> str:

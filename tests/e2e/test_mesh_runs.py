@@ -98,5 +98,6 @@ def test_commands_for_detached_runs_do_not_take_an_older_run_of_the_name(hosts, 
     assert hosts.json("runs", "wait", "weekly", "--node", "b")["run"] == detached
     attached = hosts.json(*line)["run"]
     assert hosts.json("runs", "status", "last", "--node", "b")["run"] == attached
+    assert hosts.json("runs", "wait", "weekly", "--node", "b")["run"] == attached
     refused = hosts.meshnode("runs", "delete", "weekly", "--node", "b", check=False)
     assert f"means run {attached}, which is not detached" in refused.stderr
