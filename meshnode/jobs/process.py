@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import secrets
 import sys
 from collections.abc import Mapping, Sequence
@@ -20,6 +21,8 @@ TIMEOUT_CODE = 124  # as timeout(1)
 READ_BYTES = 64 << 10
 FLOOD_PAUSE_S = 0.001
 LAST_OUTPUT_S = 2.0
+#: The node's interpreter may need these to start and to find psutil, for example under environment modules.
+_INTERPRETER_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERBASE")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +54,7 @@ async def run_command(launch: Launch, log: JobLog) -> Ending:
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env={},
+        env={name: os.environ[name] for name in _INTERPRETER_VARIABLES if name in os.environ},
         start_new_session=True,
     )
     assert supervisor.stdin is not None

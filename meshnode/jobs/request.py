@@ -24,6 +24,7 @@ from meshnode.workers.deploy.project import Project, scan_project
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 _SCRIPTS = (".py", ".ipynb")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_UNDECODED = re.compile(r"[\ud800-\udfff]")  # how Python represents such bytes
 _PYTHON = re.compile(r"python3?")
 
 
@@ -106,6 +107,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         words = [*self.command, self.stdin, *variables, *variables.values()]
         if any("\0" in word for word in words):
             raise InvalidInput("an argument or a variable contains a NUL character; remove it")
+        if any(map(_UNDECODED.search, [*words, *self.tags, *self.tags.values(), self.reuse or "", self.by or ""])):
+            raise InvalidInput("an argument or a variable is not valid UTF-8; convert it, or pass it in a file")
         if sum(map(len, words)) > MAX_ARGUMENT_BYTES:
             raise TooLarge(f"a job's arguments and variables may have {MAX_ARGUMENT_BYTES >> 10} KiB; use a file")
         if Redaction().text(self.stdin) != self.stdin:
@@ -144,7 +147,7 @@ def package(
         root, words = _locate(words, root, is_fixed=folder is not None)
     known = known or ConfiguredSecrets()
     known.values.update(request.secrets.values())
-    project, excluded = scan_project(root, known)
+    project, excluded = scan_project(root, known, may_be_empty=True)
     request = msgspec.structs.replace(request, command=words, project=project)
     request.check()
     if words[0].startswith("./") and all(one.path != words[0][2:] for one in project.files):

@@ -57,6 +57,15 @@ async def test_an_ending_has_a_code_and_a_reason(tmp_path, monkeypatch, command,
     assert reason in ending.reason
 
 
+async def test_the_supervisor_starts_with_an_interpreter_that_needs_its_library_path(tmp_path, monkeypatch):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\n[ -n "$LD_LIBRARY_PATH" ] && exec {sys.executable} "$@"\n')
+    python.chmod(0o700)
+    monkeypatch.setenv("LD_LIBRARY_PATH", os.environ.get("LD_LIBRARY_PATH") or str(tmp_path))
+    monkeypatch.setattr(sys, "executable", str(python))
+    assert (await run_command(launch(tmp_path, "true"), JobLog())).code == 0
+
+
 async def test_a_command_that_fills_the_hosts_disk_is_ended(tmp_path, monkeypatch):
     monkeypatch.setattr(process, "RESERVE_BYTES", 1 << 60)
     command = launch(tmp_path, "sh", "-c", "head -c 17000000 /dev/urandom >big; sleep 300")
