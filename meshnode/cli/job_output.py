@@ -60,7 +60,7 @@ def print_local_log(run: str) -> None:
         try:
             if not await store.may_have_copies():
                 raise InvalidInput("this machine has stored no job")
-            async for text in api.follow_log(await api.find_in_store(store, run), lambda: False):
+            async for text in api.follow_log(await api.find_in_store(store, run)):
                 write_output(text, result_stream())
         finally:
             await store.close()

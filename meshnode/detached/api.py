@@ -24,7 +24,7 @@ from meshnode.detached.placement import Placement
 from meshnode.detached.shipment import Shipment, Uploads
 from meshnode.detached.status import POLL_S, node_name, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
-from meshnode.detached.stored_status import STATUS_PART, status_in
+from meshnode.detached.stored_status import STATUS_PART, StoredStatus, status_in
 from meshnode.detached.submission import Submitter
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
 from meshnode.evaluation.budget import budget_limit, spent_by_run, spent_on
@@ -173,7 +173,7 @@ class RunHandle:
         """
         record = await self._wait_until_inactive(timeout_s)
         if record.status != "done":
-            raise not_done_error(record)
+            raise await self._not_done_error(record)
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
         if record.spec.kind == OPTIMISATION:
             return from_json(stored, OptimisationResult)
@@ -187,8 +187,7 @@ class RunHandle:
         """
         if self._record().spec.kind != OPTIMISATION:
             raise InvalidInput(f"run {self.id} is not an optimisation, so it has no best state")
-        while isinstance(live := await poll_owner(self._mesh, self._record()), LiveProgress) and live.is_stopping:  # noqa: ASYNC110
-            await asyncio.sleep(WAIT_S)  # it stores its last trials as it stops
+        await self._wait_until_stopped()
         checkpoints = (await self._read("history", -1)).checkpoints
         return best_state(msgspec.json.decode(checkpoints[0].state, type=list[Trial])) if checkpoints else None
 
@@ -248,13 +247,39 @@ class RunHandle:
             raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
         return record
 
+    async def _is_stopping(self) -> bool:
+        """Return whether the owner is still storing the last work of a run that it was told to stop."""
+        live = await poll_owner(self._mesh, self._record())
+        return isinstance(live, LiveProgress) and live.is_stopping
+
+    async def _wait_until_stopped(self) -> None:
+        while await self._is_stopping():  # noqa: ASYNC110 - an owner's progress has no change feed
+            await asyncio.sleep(WAIT_S)
+
+    async def _not_done_error(self, record: RunRecord) -> MeshError:
+        """Return the error for waiting on a run that is inactive but not done."""
+        run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
+        if record.status == "failed":
+            return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")
+        if record.status != "paused":
+            return MeshError(f"{run} was {record.status}")
+        if not record.reason:  # only a budget pauses a run with a reason
+            return MeshError(f"{run} is paused; continue with `{resume}`")
+        is_own_budget = record.budget is not None and not (await self._stored_status()).refusals
+        option = " --budget-usd USD" if is_own_budget else ""
+        return BudgetUsedUp(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
+
+    async def _stored_status(self) -> StoredStatus:
+        with suppress(MeshError, TimeoutError):  # the record alone is still useful
+            async with asyncio.timeout(POLL_S):
+                return status_in(await self._read("parts", STATUS_PART - 1))
+        return StoredStatus()
+
     async def _status(self, record: RunRecord, spent: Spent | None, *, is_detailed: bool) -> RunStatus:
         polled, stored = await poll_owner(self._mesh, record), None
         is_reported = isinstance(polled, LiveProgress) and polled.details is not None
         if is_detailed and not is_reported and record.status != "deleted":
-            with suppress(MeshError, TimeoutError):  # the record alone is still useful
-                async with asyncio.timeout(POLL_S):
-                    stored = status_in(await self._read("parts", STATUS_PART - 1)).progress
+            stored = (await self._stored_status()).progress
         return status_of(self._mesh, record, polled, stored, spent)
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
@@ -285,16 +310,3 @@ class RunHandle:
                 problem = str(error)
         names = ", ".join(node_name(self._mesh, copy.node) for copy in record.copies)
         raise Unreachable(f"run {self.id} is stored on {names}: {problem}; start one of these nodes")
-
-
-def not_done_error(record: RunRecord) -> MeshError:
-    """Return the error for waiting on a run that is inactive but not done."""
-    run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
-    if record.status == "failed":
-        return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")
-    if record.status != "paused":
-        return MeshError(f"{run} was {record.status}")
-    if record.reason:  # only a budget pauses a run with a reason
-        option = " --budget-usd USD" if record.run_id in record.reason else ""
-        return BudgetUsedUp(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
-    return MeshError(f"{run} is paused; continue with `{resume}`")

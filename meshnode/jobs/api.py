@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
 import msgspec
 
-from consensus.machines.runs import ACTIVE, Copy, RunRecord, RunSpec
+from consensus.machines.runs import ACTIVE, Action, Copy, RunRecord, RunSpec
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit
-from meshnode.detached.api import DetachedRuns, RunHandle, not_done_error
+from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
@@ -42,6 +43,7 @@ from meshnode.mesh import Mesh
 from meshnode.workers.deploy.project import project_chunks
 
 FOLLOW_S = 0.1
+RESTART_S = 5.0
 
 
 class JobHandle(RunHandle):
@@ -61,16 +63,27 @@ class JobHandle(RunHandle):
         record = await self._wait_until_inactive(timeout_s)
         if record.status in ("done", "failed") and (result := await self.stored.result()).exit_code is not None:
             return result
-        raise not_done_error(record)
+        raise await self._not_done_error(record)
 
     async def logs(self, *, follow: bool = False) -> AsyncIterator[str]:
         """Yield the job's output in pieces. follow: continue until the job is no longer queued or running."""
-        async for text in follow_log(self.stored, lambda: follow and self.status in ACTIVE):
+        async for text in follow_log(self.stored, self.may_write if follow else None):
             yield text
 
     async def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
         """Write the job's new and changed files into a folder, without overwriting any. Returns where each one is."""
+        await self._wait_until_stopped()
         return await download(self.stored, Path(folder))
+
+    async def may_write(self) -> bool:
+        """Return whether more output or files may come: the job is active, or has not finished stopping."""
+        return self.status in ACTIVE or await self._is_stopping()
+
+    async def _control(self, action: Action, budget: float | None = None) -> None:
+        is_restart = budget is not None and self.status == "running" and (await self.stored.state()).is_running
+        if is_restart and (await self.stored.spec()).restart == "never":
+            raise InvalidInput(f"a new budget restarts job {self.id}, which has --restart never; pause it first")
+        await super()._control(action, budget)
 
 
 class Jobs:
@@ -138,16 +151,22 @@ class Jobs:
         async def attempt() -> MeshError | None:
             try:
                 async with within_budget(self._mesh, run.run_id, packed.request.budget_usd):
-                    await Execution(replace(self._site(), keys=keys), run.run_id, writer, LiveProgress()).run()
+                    while True:
+                        with suppress(Unreachable):  # an outage has reached the script, which a restart undoes
+                            await Execution(replace(self._site(), keys=keys), run.run_id, writer, LiveProgress()).run()
+                            return None
+                        await asyncio.sleep(RESTART_S)
             except MeshError as error:
                 return error
             finally:
                 await erase_secrets(store, run.run_id)
-            return None
+
+        async def is_running() -> bool:
+            return not running.done()
 
         running = asyncio.create_task(attempt())
         try:
-            async for text in follow_log(job, lambda: not running.done()):
+            async for text in follow_log(job, is_running):
                 on_output(text)
         finally:
             running.cancel()
@@ -187,11 +206,11 @@ async def find_in_store(store: LocalStore, name: str) -> JobReader:
     return JobReader.in_store(store, run.run_id)
 
 
-async def follow_log(job: JobReader, is_active: Callable[[], bool]) -> AsyncIterator[str]:
-    """Yield a job's output until it has all been read and the job is not active."""
+async def follow_log(job: JobReader, may_write: Callable[[], Awaitable[bool]] | None = None) -> AsyncIterator[str]:
+    """Yield a job's output until it has all been read. may_write: returns whether to wait for more."""
     offset = 0
     while True:
-        may_grow = is_active()
+        may_grow = may_write is not None and await may_write()
         try:
             piece = await job.log(offset)
         except (Unreachable, StorageError):

@@ -82,6 +82,7 @@ class Execution:
         self._workspace = Workspace(site.folder / run_id)
         self._gateway: AttemptGateway | None = None
         self._activity = "preparing its files and packages"
+        self._is_finishing = False  # the command has ended, or is being ended
         self._is_over = asyncio.Event()
         self._counted_at = time.monotonic()
 
@@ -95,6 +96,11 @@ class Execution:
         outcome: State = "stopped"
         try:
             try:
+                await asyncio.wait([work, flushing], return_when=asyncio.FIRST_COMPLETED)
+            except asyncio.CancelledError:
+                if not self._is_finishing:
+                    raise
+                # Nothing is left to stop, and an interruption would lose the results.
                 await asyncio.wait([work, flushing], return_when=asyncio.FIRST_COMPLETED)
             finally:
                 work.cancel()
@@ -214,9 +220,12 @@ class Execution:
                 raise interruption.result()
             return command.result()
         finally:
+            self._is_finishing = True
             command.cancel()
             interruption.cancel()
-            await asyncio.wait([command, interruption])
+            while not (command.done() and interruption.done()):
+                with suppress(asyncio.CancelledError):  # its folder must outlive it, also if the node stops meanwhile
+                    await asyncio.wait([command, interruption])
 
     async def _store_files(self, submitted: Project) -> None:
         self._activity, folder = "storing its results", self._workspace.project

@@ -29,7 +29,9 @@ from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
 from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
+from meshnode.jobs.reader import JobResult
 from meshnode.optimisation.history import KIND as OPTIMISATION
+from meshnode.optimisation.results import OptimisationResult
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_body, json_response, to_json
@@ -151,7 +153,7 @@ class DetachedRunRoutes:
                     if len(chunk) >= CHUNK_BYTES:
                         yield bytes(chunk)
                         chunk.clear()
-            summary = result.summary() if isinstance(result, EvaluationResult) else result.to_json()
+            summary = result.summary() if isinstance(result, EvaluationResult) else _summary_of(result)
             yield bytes(chunk) + to_json({"result": summary}) + b"\n"
         except MeshError as error:
             with suppress(MeshError):
@@ -160,6 +162,10 @@ class DetachedRunRoutes:
             yield to_json(error_body(error.code, str(error))) + b"\n"
         finally:
             waiting.cancel()
+
+
+def _summary_of(result: OptimisationResult | JobResult) -> Any:
+    return result if isinstance(result, JobResult) else result.to_json()
 
 
 async def _last_lines(run: RunHandle) -> AsyncIterator[dict[str, Any]]:

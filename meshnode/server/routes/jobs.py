@@ -17,7 +17,6 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from consensus.machines.runs import ACTIVE
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.jobs.request import JobRequest
@@ -52,7 +51,7 @@ def job_routes(node: ServedNode) -> list[Route]:
         except ValueError:
             raise InvalidInput("offset must be an integer: the `next` of the previous response") from None
         job = await node.jobs.get(request.path_params["run"])
-        is_active = job.status in ACTIVE  # read first: the log of an inactive job is complete
+        is_active = await job.may_write()  # read first, so that no output is missed
         return json_response(
             {"run": job.id, "active": is_active, **msgspec.structs.asdict(await job.stored.log(offset))}
         )

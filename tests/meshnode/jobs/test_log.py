@@ -30,7 +30,7 @@ class Stored:
         return Delta(parts=[Part(number, self.parts[number]) for number in sorted(self.parts) if number > after][:1])
 
     async def text(self):
-        return "".join([text async for text in follow_log(self.reader, lambda: False)])
+        return "".join([text async for text in follow_log(self.reader)])
 
 
 @given(st.lists(st.sampled_from(["é", "✓", "\n", "\r", " ", "corr", SECRET]), max_size=30), st.data())

@@ -1,0 +1,89 @@
+"""Jobs that are paused, cancelled or moved at awkward moments."""
+
+import asyncio
+import json
+import threading
+
+import pytest
+
+from consensus.machines.runs import ControlRun
+from meshnode.errors import InvalidInput, Unreachable
+from meshnode.jobs import api, files
+from meshnode.jobs.request import package
+from meshnode.server.gateway.replay import attempt_gateway
+from meshnode.server.routes.detached_runs import DetachedRunRoutes
+from tests.meshnode.jobs.test_jobs import lab as lab
+from tests.meshnode.jobs.test_jobs import started
+from tests.waiting import until
+
+
+async def test_a_cancelled_jobs_last_output_and_files_are_awaited(lab):
+    script = """
+import pathlib, signal, sys, time
+def save(*_):
+    time.sleep(0.3)
+    pathlib.Path("best.json").write_text("{}")
+    sys.exit("saved")
+signal.signal(signal.SIGTERM, save)
+print("started")
+time.sleep(60)
+"""
+    job = await lab.submit(await lab.start("host"), script)
+    await started(job)
+    await job.cancel()
+
+    async def last_line():
+        return "".join([text async for text in job.logs(follow=True)]).split()[-1]
+
+    line, saved = await asyncio.gather(last_line(), job.download(lab.folder / "out"))
+    assert (line, list(saved)) == ("saved", ["best.json"])
+
+
+async def test_a_pause_after_the_commands_end_keeps_its_results_and_does_not_repeat_it(lab, monkeypatch):
+    is_storing, may_store, changed_files = threading.Event(), threading.Event(), files.changed_files
+
+    def slowly(*arguments):
+        is_storing.set()
+        may_store.wait(30)
+        return changed_files(*arguments)
+
+    monkeypatch.setattr(files, "changed_files", slowly)
+    host = await lab.start("host")
+    lab.gate.touch()
+    job = await lab.submit(host)
+    await until(is_storing.is_set)
+    await job.pause()
+    may_store.set()
+    assert list(await job.download(lab.folder / "out")) == ["draw.txt"]
+    await job.resume()
+    result = await job.wait()
+    assert (result.exit_code, result.attempts) == (0, 1)
+    *_, line = [one async for one in DetachedRunRoutes(host)._result_lines(job)]
+    assert json.loads(line)["result"]["exit_code"] == 0
+
+
+async def test_a_job_with_side_effects_survives_a_new_budget_and_a_brief_pause(lab):
+    host = await lab.start("host")
+    job = await lab.submit(host, restart="never")
+    await started(job)
+    with pytest.raises(InvalidInput, match="pause it first"):
+        await job.resume(budget_usd=5)
+    for action in ("pause", "resume"):  # faster than the command can be stopped
+        await host.mesh.state.propose(ControlRun(job.id, action))
+    await started(job, 2)
+    lab.gate.touch()
+    assert (await job.wait()).exit_code == 0
+
+
+async def test_a_foreground_job_without_files_restarts_after_an_outage(lab, monkeypatch):
+    errors = [Unreachable("a streamed response broke off")]
+
+    async def interrupted(_gateway):
+        return errors.pop() if errors else await asyncio.Event().wait()
+
+    monkeypatch.setattr(attempt_gateway._AttemptGateway, "interrupted", interrupted)
+    monkeypatch.setattr(api, "RESTART_S", 0)
+    host, output = await lab.start("host"), []
+    job, error = await host.jobs.run_here(package(["echo", "hello"], lab.folder / "project", {}), output.append)
+    assert (error, (await job.result()).attempts) == (None, 2)
+    assert "".join(output).endswith("hello\n")
