@@ -121,8 +121,9 @@ def _load_through_local_nodes(run: str, local: Run | None) -> KeptRun | None:
     if local is not None and is_id and not local.settings.get("detached"):
         return None
     found: list[KeptRun] = []
-    # A node in this process may be waiting for this very thread.
-    for node in {node.mesh_id: node for node in node_registry.running() if node.pid != os.getpid()}.values():
+    # A node in this process may be waiting for this very thread, so it is only the last resort.
+    nodes = [node for node in node_registry.running() if local is None or node.pid != os.getpid()]
+    for node in {node.mesh_id: node for node in nodes}.values():
         try:
             found.append(_load_from_mesh(run, node))
         except Unreachable:
