@@ -99,9 +99,15 @@ def wait_for_job(
 
 
 def finish_job(
-    result: dict[str, Any], out: Path | None, saved: Mapping[str, Path] | None, advice: str, *, as_json: bool
+    result: dict[str, Any],
+    out: Path | None,
+    saved: Mapping[str, Path] | None,
+    advice: str,
+    *,
+    as_json: bool,
+    code: int | None = None,
 ) -> None:
-    """Print a job's result, and exit with its command's code, or with 1 if the command did not end."""
+    """Print a job's result, and exit with `code`, or else its command's code, or 1 if the command did not end."""
     for path, target in (saved or {}).items():
         if out is not None and target != out / path:
             print_status(f"{out / path} exists with other content, so the job's file is {target}")
@@ -113,7 +119,7 @@ def finish_job(
     if result["status"] != "done":
         reason = f": {result['reason']}" if result["reason"] else ""
         print_status(f"error: job {result['run']} {result['status']}{reason}{'; ' if advice else ''}{advice}")
-        click.get_current_context().exit((result["status"] == "failed" and result["exit_code"]) or 1)
+        click.get_current_context().exit(code or (result["status"] == "failed" and result["exit_code"]) or 1)
 
 
 def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -> None:

@@ -24,7 +24,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import can_run_code
-from meshnode.errors import InvalidInput, MeshError, StorageError, Unreachable
+from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.store.copies import Delta, fence_of
@@ -135,13 +135,18 @@ class Jobs:
         """Return the handle for a job's id, for the newest run with a name, or for "last". Raises InvalidInput."""
         return _as_job(await self._detached.get(run))
 
-    async def run_here(self, packed: Package, on_output: Callable[[str], None]) -> tuple[JobReader, MeshError | None]:
-        """Run a job in this process's own run store and on this machine, and return it with the error that ended it."""
+    async def run_here(
+        self, packed: Package, on_output: Callable[[str], None], stop: asyncio.Event | None = None
+    ) -> tuple[JobReader, MeshError | None]:
+        """Run a job in this process's own run store and on this machine, and return it with the error that ended it.
+
+        stop: ends the command when set. Its last output and its files are stored, and the error is Closed.
+        """
         store, keys = self._detached.store, KeyRing(KeyFile((make_key(),)))  # its secrets die with this process
         run, reused = await self._new_run(packed.request)
         async for delta in _deltas(run, packed.request, _content(packed), reused, keys):
             await store.write(run.run_id, fence_of(0), msgspec.structs.replace(delta, run=run, creates=True))
-        me = self._mesh.me.node_id
+        me, stop, interrupted = self._mesh.me.node_id, stop or asyncio.Event(), Closed("interrupted")
         record = RunRecord(run.run_id, RunSpec(KIND, "", "", 0), (Copy((await store.identify()).id, me),), me, epoch=1)
         writer, job = (
             CopyWriter(self._mesh, store, self._detached.placement, record),
@@ -151,11 +156,12 @@ class Jobs:
         async def attempt() -> MeshError | None:
             try:
                 async with within_budget(self._mesh, run.run_id, packed.request.budget_usd):
-                    while True:
+                    while not stop.is_set():
                         with suppress(Unreachable):  # an outage has reached the script, which a restart undoes
                             await Execution(replace(self._site(), keys=keys), run.run_id, writer, LiveProgress()).run()
                             return None
                         await asyncio.sleep(RESTART_S)
+                return interrupted
             except MeshError as error:
                 return error
             finally:
@@ -165,13 +171,15 @@ class Jobs:
             return not running.done()
 
         running = asyncio.create_task(attempt())
+        stopping = asyncio.create_task(stop.wait())
+        stopping.add_done_callback(lambda _: running.cancel())
         try:
             async for text in follow_log(job, is_running):
                 on_output(text)
         finally:
-            running.cancel()
-            await asyncio.wait([running])
-        return job, running.result()
+            stopping.cancel()  # which also cancels the attempt, unless `stop` has
+            await asyncio.wait([running, stopping])
+        return job, interrupted if running.cancelled() else running.result()
 
     async def maintain(self) -> None:
         """Remove what ended jobs have left on this node, until cancelled."""

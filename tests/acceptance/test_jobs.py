@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -102,3 +103,28 @@ def test_a_job_runs_here_without_a_mesh_and_continues_after_its_budget(cluster, 
     assert "finished" in laptop("submit --here --name second --reuse first --out out", "ask.py").stdout
     assert ((laptop.folder / "out/done.txt").read_text(), model.billed(vendor)) == ("all answered\n", 30)
     assert "replayed" in laptop("logs", "second").stdout
+
+
+def test_ctrl_c_saves_the_files_and_responses_of_a_job_that_runs_here(cluster, vendor, tmp_path):
+    laptop, output = Laptop(cluster), tmp_path / "output"
+    laptop.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-1234"}
+    (laptop.folder / "ask.py").write_text(
+        "import openai, pathlib, sys, time\n"
+        "openai.OpenAI().chat.completions.create(model='gpt-4o', messages=[{'role': 'user', 'content': '?'}])\n"
+        "pathlib.Path('best.json').write_text('{}')\n"
+        "print('answered')\n"
+        "time.sleep(int(sys.argv[1]))\n"
+    )
+    with output.open("wb") as file:
+        words = ("submit", "--here", "--name", "first", "--out", "out", "ask.py", "600")
+        command = COMMANDS.start(*words, out=file, err=file, env=laptop.environment, cwd=laptop.folder)
+    try:
+        wait_until(lambda: "answered" in output.read_text(), "the script's response")
+        command.send_signal(signal.SIGINT)
+        assert command.wait(60) == 130, output.read_text()
+    finally:
+        command.kill()
+    assert (laptop.folder / "out/best.json").read_text() == "{}"
+    assert "cancelled: interrupted; keep its responses with `meshnode submit --here --reuse" in output.read_text()
+    laptop("submit --here --reuse first", "ask.py", "0")
+    assert model.billed(vendor) == 1
