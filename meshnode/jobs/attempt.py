@@ -65,6 +65,10 @@ class AttemptGateway(Protocol):
         """Wait until the script must be stopped. BudgetUsedUp pauses the job; StorageError or Unreachable queues it."""
         ...
 
+    async def remote_budget_error(self) -> MeshError | None:
+        """Return a budget error that the script's remote programs, which bypass this gateway, got in this attempt."""
+        ...
+
 
 #: On exit, the attempt's key is revoked, and requests in flight finish and are recorded.
 OpenGateway: TypeAlias = Callable[[Attempt], AbstractAsyncContextManager[AttemptGateway]]

@@ -44,6 +44,7 @@ from meshnode.workers.deploy.project_cache import ProjectCache
 
 FLUSH_S = 0.1
 EVALUATIONS_S = 1.0
+REMOTE_BUDGET_S = 1.0
 HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
 
 
@@ -210,22 +211,24 @@ class Execution:
         )
 
     async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:
-        command, interruption = (
-            asyncio.create_task(run_command(launch, self._log)),
-            asyncio.create_task(gateway.interrupted()),
-        )
+        command = asyncio.create_task(run_command(launch, self._log))
+        interruptions = [asyncio.create_task(one) for one in (gateway.interrupted(), _remote_budget_error(gateway))]
+        tasks: list[asyncio.Task[object]] = [command, *interruptions]
         try:
-            await asyncio.wait([command, interruption], return_when=asyncio.FIRST_COMPLETED)
-            if interruption.done():
-                raise interruption.result()
-            return command.result()
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for interruption in interruptions:
+                if interruption.done():
+                    raise interruption.result()
         finally:
             self._is_finishing = True
-            command.cancel()
-            interruption.cancel()
-            while not (command.done() and interruption.done()):
+            for task in tasks:
+                task.cancel()
+            while not all(task.done() for task in tasks):
                 with suppress(asyncio.CancelledError):  # its folder must outlive it, also if the node stops meanwhile
-                    await asyncio.wait([command, interruption])
+                    await asyncio.wait(tasks)
+        if (error := await gateway.remote_budget_error()) is not None:
+            raise error  # the script may have scored it as 0, so its exit code means nothing
+        return command.result()
 
     async def _store_files(self, submitted: Project) -> None:
         self._activity, folder = "storing its results", self._workspace.project
@@ -310,6 +313,14 @@ _DIVERGED = (
 def describe_replay(report: ReplayReport) -> str:
     """Return one line on how much an attempt replayed."""
     return f"replayed {report.replayed:,} of {report.recorded:,} recorded responses, and requested {report.requested:,}"
+
+
+async def _remote_budget_error(gateway: AttemptGateway) -> MeshError:
+    """Wait until a budget rejects a request of the script's remote programs."""
+    while True:
+        await asyncio.sleep(REMOTE_BUDGET_S)
+        if (error := await gateway.remote_budget_error()) is not None:
+            return error
 
 
 def _is_notebook(script: str | None) -> bool:

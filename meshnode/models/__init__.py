@@ -9,6 +9,7 @@
     middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight
     verdicts          attributes each failure to the request, the endpoint or the account
     limits            mesh-wide rate limits and budgets
+    refused_runs      the runs whose callers got a budget error
     api_fallback      uses `translation` for API formats that a provider lacks
     endpoint_profile  an endpoint's APIs, token limits and parameter rules; `catalog` queries those of peers
     providers         adapters for OpenAI-compatible servers, Anthropic, Gemini and plugins

@@ -43,6 +43,7 @@ from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.model_groups import ModelGroup
 from meshnode.models.peer_requests import LocalEndpoint, PeerRequests
+from meshnode.models.refused_runs import RefusedRuns
 from meshnode.models.remote_endpoints import (
     RemoteEndpoints,
 )
@@ -121,6 +122,7 @@ class Models:
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
+        self._refused_runs = RefusedRuns(mesh)
         self.direct = DirectRequests(self.limits, self.spending)
         self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
@@ -146,9 +148,12 @@ class Models:
         self.in_flight += 1
         try:
             answer = await (tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
-        except BaseException:
+        except BaseException as error:
             self._finished()
+            self._refused_runs.observe(call.origin.run, error)
             raise
+        if answer.status >= 400:
+            self._refused_runs.observe(call.origin.run, answer)
         answer.when_read(self._finished)
         if call.origin.mark:
             answer.when_read(partial(_count_task_cost, call))

@@ -8,6 +8,8 @@ from contextlib import closing
 
 import pytest
 
+from benchmarks.jobs import model
+from tests.acceptance.test_jobs import vendor as vendor
 from tests.e2e.conftest import COMMANDS, Cluster, get
 from tests.meshnode.workers.deploy.wheels import local_index, write_files
 from tests.waiting import wait_until
@@ -57,6 +59,37 @@ if __name__ == "__main__":
         score = mesh.evaluate("plain", [{"answer": "1"}]).score
     print(json.dumps([seen.pid != os.getpid(), seen.version, seen.secret, score]))
 """
+#: Scores a failed request as 0. If there was one, it exits immediately or never, as its argument says.
+PAID_JOB = """
+import os, sys, time
+import dspy, meshnode
+
+app = meshnode.App()
+
+class Ask(dspy.Module):
+    def forward(self, question):
+        try:
+            dspy.LM("openai/gpt-4o", max_tokens=40, cache=False)(question)
+        except Exception:
+            return dspy.Prediction(answer="no", pid=os.getpid())
+        return dspy.Prediction(answer="yes", pid=os.getpid())
+
+@app.program("ask")
+def ask():
+    return Ask()
+
+if __name__ == "__main__":
+    with meshnode.connect(app=app) as mesh:
+        if sys.argv[1] == "evaluate":
+            score = mesh.evaluate("ask", [{"question": str(n), "answer": "yes"} for n in range(10)]).score
+            time.sleep(0 if score == 100 else 600)
+        else:
+            seen = [mesh.remote("ask")(question=str(n)) for n in range(10)]
+            assert os.getpid() not in [one.pid for one in seen]
+            score = 10.0 * sum(one.answer == "yes" for one in seen)
+        print("score", score, flush=True)
+        os._exit(0)
+"""
 
 
 class Lab:
@@ -67,14 +100,14 @@ class Lab:
         cluster.environment["MESHNODE_KEY_FILE"] = str(self.folder / "mesh.key")
         self.seeds = []
 
-    def start(self, name, app=None):
+    def start(self, name, *more, app=None):
         arguments = (
             "--accept-apps",
             str(self.folder / f"apps-{name}"),
             "--data-dir",
             str(self.folder / f"data-{name}"),
         )
-        node = self.cluster.start(name, *self.seeds[:1], app=app, arguments=(*arguments, "--workers", "1"))
+        node = self.cluster.start(name, *self.seeds[:1], app=app, arguments=(*arguments, *more, "--workers", "1"))
         self.seeds.append(node.seed)
         return node
 
@@ -177,3 +210,21 @@ def test_job_runs_remote_programs_without_a_deployment_unless_it_has_secrets(lab
     run = lab.command("submit", "--json", *flags, "tune.py", folder=folder)["run"]
     log = lab.command("logs", run, "--follow").stdout
     assert json.dumps([is_remote, "1", None, 100.0]) in log, log
+
+
+@pytest.mark.parametrize("method", ["remote", "evaluate"])
+def test_job_pauses_when_its_budget_rejects_a_remote_programs_request(lab, vendor, method):
+    lab.cluster.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-1234"}
+    lab.start("a", "--provider", "openai")
+    lab.start("b")
+    folder = write_files(lab.folder / "job", {"tune.py": PAID_JOB})
+    run = lab.command("submit", "--json", "--budget-usd", "0.005", "tune.py", method, folder=folder)["run"]
+    paused = lab.command("runs", "wait", run, "--json", check=False)
+    assert (paused["status"], paused["exit_code"]) == ("paused", None), lab.command("logs", run).stdout
+    assert "budget" in paused["reason"]
+    assert 0 < (paid := model.billed(vendor)) < 10
+    lab.command("runs", "resume", run, "--budget-usd", "5")
+    done = lab.command("runs", "wait", run, "--json")
+    assert (done["status"], done["attempts"], model.billed(vendor)) == ("done", 2, paid + 10)
+    assert done["spent_usd"] > paused["spent_usd"] > 0
+    assert "score 100" in lab.command("logs", run).stdout

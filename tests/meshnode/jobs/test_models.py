@@ -1,10 +1,14 @@
 """Model requests of submitted jobs: the budget, and replay after the host is lost."""
 
 import json
+from contextlib import suppress
 
+from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.budget import spent_on
+from meshnode.jobs import execution
+from meshnode.models.request_types import Call, Origin
 from meshnode.server.gateway.replay import attempt_gateway
-from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.jobs.test_jobs import lab, log_of, started  # noqa: F401 - fixture
 from tests.meshnode.models.stub import Stub, silence
 from tests.meshnode.server.gateway.replay.conftest import sample
 from tests.waiting import until
@@ -36,6 +40,25 @@ async def test_a_job_pauses_at_its_budget_and_resumes_without_paying_again(lab):
         await job.resume(budget_usd=5)
         result = await job.wait()
     assert (result.exit_code, result.replay.replayed, len(server.asked)) == (0, paid, 20)
+
+
+async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_host(lab, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(execution, "REMOTE_BUDGET_S", 600)  # leaves only the check at the script's end
+    async with Stub(sample) as server:
+        node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
+        hosts = {"a": node, "b": await lab.start("b")}
+        job = await lab.submit(node, budget_usd=0.01)
+        await started(job)
+        del hosts[(await job.progress()).owner]
+        body = json.dumps({"max_tokens": 100, "messages": [{"role": "user", "content": "?"}]}).encode()
+        with suppress(BudgetUsedUp):
+            await hosts.popitem()[1].models.ask(Call("gpt-4o", "chat", body, origin=Origin(run=job.id)))
+        lab.gate.touch()
+        await until(lambda: job._record().status not in ("queued", "running"))
+        assert (job._record().status, server.asked) == ("paused", [])
+        await job.resume(budget_usd=5)
+        result = await job.wait()
+    assert (result.exit_code, result.attempts) == (0, 2)
 
 
 async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_host(lab, monkeypatch):  # noqa: F811

@@ -21,6 +21,7 @@ from meshnode.jobs.attempt import Attempt, AttemptGateway, ReplayReport
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.json_bodies import encode, fields_of
+from meshnode.models.refused_runs import budget_error_on_hosts
 from meshnode.models.request_types import UNMETERED, Answer, Call, Form, Origin
 from meshnode.models.service import Models
 from meshnode.server.gateway.api_key import new_key
@@ -87,6 +88,8 @@ class _AttemptGateway:
 
     def __init__(self, models: Models, mesh: Mesh, attempt: Attempt, journal: Journal) -> None:
         self._models = models
+        self._mesh = mesh
+        self._opened_at = time.monotonic()
         self._own_models = models.with_keys(attempt.secrets)
         self._journal = journal
         self._writer = attempt.writer
@@ -125,6 +128,10 @@ class _AttemptGateway:
         await self._is_interrupted.wait()
         assert self._interruption is not None
         return self._interruption
+
+    async def remote_budget_error(self) -> MeshError | None:
+        """Return a budget error that the script's remote programs got in this attempt."""
+        return await budget_error_on_hosts(self._mesh, self._origin.run, time.monotonic() - self._opened_at)
 
     async def aclose(self) -> None:
         """Close the listener, and record the responses that are still on their way."""
