@@ -1,4 +1,4 @@
-"""What a node sees of its tasks' model requests: how long they queue, whether they hang, and why they were refused.
+"""Tracks tasks' model requests on the node: how long they queue, whether they hang, and why they were rejected.
 
 Client libraries wrap or reword the gateway's errors, and a program cannot tell a queue from a slow server. The node
 can. One registry serves the whole process; tasks are identified by their marks.

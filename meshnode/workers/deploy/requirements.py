@@ -27,7 +27,6 @@ _INLINE_METADATA = re.compile(r"(?m)^# /// script$\s((?:^#(?: .*)?$\s)+?)^# ///$
 _IMPORTS_MESHNODE = re.compile(r"""(?m)(?:^|")\s*(?:import (?:[\w. ]+, *)*|from )meshnode\b""")
 _MESHNODE_EXTRAS = re.compile(r"(?i)(?<![\w.-])meshnode *\[([\w, -]+)\]")
 _PACKAGE_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
-_PUBLIC_INDEX = "https://pypi.org/simple"
 
 
 @dataclass
@@ -116,6 +115,7 @@ def _add_lock(needs: Requirements) -> None:
     text = _text(needs.folder / "uv.lock")
     _add_text(needs, "uv.lock", text)
     packages = _parse(text, "uv.lock").get("package", [])
+    settings = _text(needs.folder / "pyproject.toml") + _text(needs.folder / "uv.toml")
     for package in packages:
         if package.get("name") == "meshnode":
             needs.extra.append("meshnode")
@@ -125,8 +125,8 @@ def _add_lock(needs: Requirements) -> None:
                 _add_package(needs, needs.folder / place, is_editable=True)
             elif kind in ("path", "directory"):
                 _add_path(needs, needs.folder / place)
-            elif kind == "registry" and place != _PUBLIC_INDEX and place not in needs.arguments:
-                if "://" in place:
+            elif kind == "registry" and place not in needs.arguments:
+                if "://" in place and place.rstrip("/") in settings:  # the host's index replaces the default one
                     needs.arguments += ["--index", place]
                 elif (needs.folder / place).is_dir():
                     needs.arguments += ["--find-links", place]
