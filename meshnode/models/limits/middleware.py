@@ -150,8 +150,7 @@ class _LimitedBackend:
             if not (is_reserved and self._limits.try_enter(admission.charge)):
                 with clock_stopped(call.origin.mark):
                     waiting = self._wait(flow, admission, () if is_reserved else budgets)
-                    async with self._limits.until_revoked(call.origin.user):
-                        await (waiting if call.may_wait else _briefly(waiting))
+                    await (waiting if call.may_wait else _briefly(waiting))
         except BaseException:
             self._release(admission)
             raise

@@ -10,7 +10,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar
 
@@ -33,7 +33,7 @@ from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
-from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user, until_revoked
+from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -196,10 +196,6 @@ class LimitService:
         if self._mesh.state.freshness.level == "current":
             with suppress(MeshError):
                 await self._mesh.state.barrier("linearizable", SYNC_S)
-
-    def until_revoked(self, user: str) -> AbstractAsyncContextManager[None]:
-        """Return a context that raises InvalidInput once the key that this user has now is revoked."""
-        return until_revoked(self._mesh.state, user)
 
     def may_limit(self, accounts: Sequence[str]) -> bool:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""

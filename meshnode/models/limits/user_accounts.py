@@ -6,10 +6,6 @@ not share one quota, and nodes lease it like any other account.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
 from consensus.machines.ledger import MAX_ACCOUNTS, NONE, Ledger, Limit, Rules
 from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.errors import InvalidInput
@@ -22,7 +18,6 @@ COPY_SUFFIX = " (default)"
 #: Clients of the shared key can invent user names, which must leave room for other limits.
 MAX_ACCOUNTS_WITH_COPIES = MAX_ACCOUNTS * 3 // 4
 COMMIT_S = 5.0
-KEY_CHECK_S = 0.5
 
 
 async def accounts_of_user(state: State, account: str, *, is_paid: bool) -> list[str]:
@@ -47,40 +42,6 @@ async def accounts_of_user(state: State, account: str, *, is_paid: bool) -> list
         await commit_limit(state, Limit(copy, wanted))
         await state.barrier("linearizable", COMMIT_S)  # or the request could bypass it
     return [*own, copy]
-
-
-@asynccontextmanager
-async def until_revoked(state: State, user: str) -> AsyncIterator[None]:
-    """End a request's wait with InvalidInput if its user's key is revoked meanwhile."""
-    if (key := state.machine.api_keys.of_user(user)) is None:
-        yield
-        return
-
-    timer: asyncio.TimerHandle
-
-    def is_revoked() -> bool:
-        return state.machine.api_keys.with_digest(key.digest) is None
-
-    def check() -> None:
-        nonlocal timer
-        if is_revoked():
-            cutoff.reschedule(0)
-        else:
-            timer = loop.call_later(KEY_CHECK_S, check)
-
-    loop = asyncio.get_running_loop()
-    try:
-        async with asyncio.timeout(None) as cutoff:
-            timer = loop.call_later(KEY_CHECK_S, check)
-            try:
-                yield
-            finally:
-                timer.cancel()
-    except TimeoutError:
-        if not cutoff.expired():
-            raise
-    if is_revoked() or cutoff.expired():
-        raise InvalidInput(f"the API key of {key.user} was revoked while this request was queued")
 
 
 def copies_of_default(ledger: Ledger) -> list[str]:

@@ -4,6 +4,7 @@
     error_formats     errors in each vendor's format
     api_key           the shared API key and its file
     authentication    checks shared and personal keys
+    revocation        ends a revoked key's pending requests
     response_owners   keeps stored responses private to their user
     loopback_server   a private gateway for nodes without an HTTP server
 

@@ -30,6 +30,7 @@ from meshnode.models.verdicts import VERDICT, Verdict, verdict_of
 from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
+from meshnode.server.gateway.revocation import RevocationWatcher
 from meshnode.server.gateway.stored_response_calls import STORED_RESPONSE, stored_response_call, with_issuer
 from meshnode.server.http_protocol import HttpServerProtocol, client_of
 from meshnode.server.request_body import receive_body
@@ -110,6 +111,7 @@ class ModelGateway:
         self._models = models
         self._is_open = is_open
         self.keys = keys
+        self._revocations = RevocationWatcher(keys.personal)
         self._limiter = RequestLimiter(capacity().model_requests)
         self._created_at = int(time.time())
 
@@ -162,7 +164,7 @@ class ModelGateway:
                 body = await receive_body(scope, receive, admission, MAX_BODY)
                 call = self._parse(form, body, headers, holder)
                 holder.require_model(call.model, call.fields)
-                answer = await self._models.ask(call)
+                answer = await self._request(call, holder)
                 if form == "responses" and answer.status < 400 and "background" in call.fields:
                     self._background_models.add(call.model)
                 await writer.relay(answer, call, client_of(scope))
@@ -178,7 +180,7 @@ class ModelGateway:
             writer.form, admission = "responses", self._limiter.admit()
             try:
                 call = await self._with_issuer(stored_response_call(scope, route, holder.origin), route["id"], holder)
-                await writer.relay(await self._models.ask(call), call, client_of(scope))
+                await writer.relay(await self._request(call, holder), call, client_of(scope))
             finally:
                 admission.release()
         elif form is not None or path == "/v1/models":
@@ -186,6 +188,10 @@ class ModelGateway:
         else:
             available = ", ".join([PREFIX + "models", *_FORMS])
             raise Refused("unknown_command", f"{path} is not supported; available: {available}")
+
+    def _request(self, call: Call, holder: KeyHolder) -> Awaitable[Answer]:
+        response = self._models.ask(call)
+        return response if holder.personal is None else self._revocations.until_revoked(holder.personal, response)
 
     def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
         return _call(form, body, headers, holder.origin, holder.model)

@@ -13,7 +13,8 @@ import pytest
 import meshnode
 from meshnode import Node
 from meshnode.evaluation.store import default_url, open_runs
-from tests.meshnode.models.stub import Stub, whole
+from meshnode.models.middleware.throttle import Throttle
+from tests.meshnode.models.stub import Stub, completion, raw, whole
 from tests.meshnode.server.gateway.test_personal_keys import CHAT, SHARED, Team
 from tests.waiting import until
 
@@ -33,6 +34,11 @@ def waits() -> Any:
         await asyncio.Event().wait()
 
     return run
+
+
+@app.program("chats")
+def chats() -> Any:
+    return lambda inputs, session: {"answer": session.models.chat("m", "hi").text}
 
 
 class Users(Team):
@@ -141,6 +147,65 @@ async def test_revocation_ends_requests_that_wait_for_a_limit(team: Users) -> No
     await until(node.models.limits.waiting, "a queued request")
     await team.send(node, "/models/keys/revoke", {"name": "alice"})
     assert "revoked" in (await queued).text
+    await until(lambda: not node.models.limits.waiting(), "an empty queue")
+
+
+async def test_revocation_ends_the_queued_requests_of_a_program_call(team: Users) -> None:
+    node = await team.paid_node(workers=1)
+    key = await team.add(node, "alice")
+    await team.limit(node, "alice", requests=1)
+    assert await team.paid(node, key, 1) == 1
+    call = asyncio.create_task(team.send(node, "/programs/chats", {}, key))
+    await until(node.models.limits.waiting, "a queued request")
+    await team.send(node, "/models/keys/revoke", {"name": "alice"})
+    assert (await call).status_code == 401
+    await until(lambda: not node.models.limits.waiting(), "an empty queue")
+    assert len(team.stub.asked) == 1
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_revocation_ends_requests_that_wait_for_a_slot(
+    team: Users, is_remote: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    throttles: list[Throttle] = []
+    wait = Throttle.wait
+    monkeypatch.setattr(Throttle, "wait", lambda self, *args, **kw: throttles.append(self) or wait(self, *args, **kw))
+    host = await team.node(
+        models={"paid": {"base": team.stub.base, "parallel": 1, "price_input": 1, "price_output": 1}}
+    )
+    node = await team.node("b") if is_remote else host
+    await until(lambda: any(offer.model == "paid" for _, offer in node.models.offers()), "the model")
+    alice, bob = await team.add(node, "alice"), await team.add(node, "bob")
+    finish = asyncio.Event()
+
+    async def held(*request: Any) -> None:
+        await finish.wait()
+        await completion("hello")(*request)
+
+    def send(key: str, text: str) -> asyncio.Task[httpx.Response]:
+        body = {"model": "paid", "messages": [{"role": "user", "content": text}]}
+        return asyncio.create_task(team.send(node, "/v1/chat/completions", body, key))
+
+    team.stub.answer_by(held)
+    running = send(bob, "first")
+    await until(lambda: team.stub.in_flight, "the slot to be taken")
+    revoked, queued = send(alice, "revoked"), send(bob, "second")
+    await until(lambda: throttles and throttles[-1].waiting == 2, "two queued requests")
+    await team.send(node, "/models/keys/revoke", {"name": "alice"})
+    assert (await revoked).status_code == 401
+    await until(lambda: throttles[-1].waiting == 1, "the request to leave the queue")
+    finish.set()
+    assert [(await one).status_code for one in (running, queued)] == [200, 200]
+    assert [one.json["messages"][0]["content"] for one in team.stub.asked] == ["first", "second"]
+
+
+async def test_revocation_ends_requests_that_wait_for_a_retry(team: Users) -> None:
+    node = await team.paid_node()
+    team.stub.answer_by(raw(b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 20\r\ncontent-length: 2\r\n\r\n{}"))
+    waiting = asyncio.create_task(team.send(node, "/v1/chat/completions", CHAT, await team.add(node, "alice")))
+    await until(lambda: team.stub.asked, "the first attempt")
+    await team.send(node, "/models/keys/revoke", {"name": "alice"})
+    assert ((await waiting).status_code, len(team.stub.asked)) == (401, 1)
 
 
 @pytest.mark.parametrize("http_read", ["token", "open"])
