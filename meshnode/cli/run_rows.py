@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
+from meshnode.core.logs import is_new_warning
 from meshnode.core.text.money import dollars
 from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.table_export import error_line, line_of, plain
@@ -182,6 +183,8 @@ def print_warnings(result: Mapping[str, Any], prefix: str = "") -> None:
         warnings.append(f"{count} rows failed because of a server or the network, not the program; {hint}")
     for warning in filter(None, [*warnings, result.get("save_error")]):
         print_status(f"warning: {prefix}{warning}")
+    for warning in filter(is_new_warning, result.get("warnings", ())):  # a node in this process has logged them
+        print_status(f"warning: {warning}")
 
 
 def format_spend(spent: Mapping[str, Any]) -> str:

@@ -8,11 +8,13 @@ Where available, a record includes the node, the Raft term, the channel, and the
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import Any, Literal, NamedTuple, TextIO
 
 import structlog
@@ -238,3 +240,13 @@ class _ToStructlog(logging.Handler):
             log.log(level, record.getMessage(), logger=record.name, exc_info=record.exc_info or None)
         except Exception as error:
             log.warning("cannot format a log record", logger=record.name, place=record.pathname, error=one_line(error))
+
+
+def is_new_warning(warning: str) -> bool:
+    """Return True only the first time, so that the log and the command line of a process show a warning once."""
+    return next(_occurrences(warning)) == 0
+
+
+@lru_cache(maxsize=256)
+def _occurrences(_warning: str) -> Iterator[int]:
+    return itertools.count()

@@ -266,7 +266,7 @@ class Evaluation:
             unable=unable,
             run=None if self._journal is None else self._journal.run_id,
         )
-        settings = self._settings
+        settings, result = self._settings, replace_in(result, warnings=sorted(self._executor.warnings))
         return replace_in(result, spent=self._spent, cost_usd=self._cost_usd, name=settings.name, model=settings.model)
 
     # -- examples -----------------------------------------------------------------------------------------------------

@@ -98,6 +98,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     conditions: what was measured; see `conditions`. mixed: the conditions that changed during the run.
     name, model: the options of these names.
     failures: the number of failed rows by cause, largest first.
+    warnings: how the program behaved differently than it would in one Python process.
     """
 
     score: float
@@ -128,6 +129,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     name: str | None = None
     model: str | None = None
     failures: dict[str, int] = {}
+    warnings: list[str] = []
 
     def summary(self) -> dict[str, Any]:
         """Return what is stored with a run: `to_json` without the rows, and with `STATISTICS`."""
@@ -150,7 +152,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
             "seconds": round(self.seconds, 3),
             "mode": self.mode,
         }
-        optional = ("infrastructure_failed", "scores", "metric_errors", "truncated", "mixed", "model")
+        optional = ("infrastructure_failed", "scores", "metric_errors", "truncated", "mixed", "model", "warnings")
         value |= {name: getattr(self, name) for name in optional if getattr(self, name)}
         if self.run is not None:
             value["run"] = self.run

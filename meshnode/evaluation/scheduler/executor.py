@@ -13,11 +13,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import partial
 from typing import Protocol, TypeAlias, cast
 
 import structlog
 
+from meshnode.core.logs import is_new_warning
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import classify
@@ -138,6 +139,7 @@ class PlanExecutor:
         self._effects: deque[Effect] = deque()
         self._performing = False
         self.unable: dict[str, MeshError] = {}
+        self.warnings: set[str] = set()  # from the workers' replies
 
     def perform(self, effects: Iterable[Effect]) -> None:
         """Perform effects in order. Effects that they trigger are queued behind the existing ones."""
@@ -253,7 +255,9 @@ class PlanExecutor:
         except TimeoutError:
             return self._failed(call, seconds, MeshTimeout(f"no answer within {seconds:.0f} s"))
         for warning in response.warnings:
-            _warn_once(warning)
+            self.warnings.add(warning)
+            if is_new_warning(warning):
+                log.warning(warning)
         if response.is_paid:
             self._plan.may_hedge = False
         if host_failure is None:
@@ -269,8 +273,3 @@ class PlanExecutor:
             self.unable[call.send.node] = error
         ticks = int(error.retry_after_s / self._tick_s) + 1
         return self._plan.failed(call.send.call, failure, error, retry_after_ticks=ticks)
-
-
-@lru_cache(maxsize=256)
-def _warn_once(warning: str) -> None:
-    log.warning(warning)
