@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from meshnode.core.text.redaction import Redaction, registered_secrets, secrets_of
+from meshnode.core.text.redaction import MAX_SECRET_BYTES, Redaction, registered_secrets, secrets_of
 from meshnode.evaluation.store.copies import Part
 from meshnode.jobs.parts import LOG_PAGES
 
@@ -91,7 +91,7 @@ class JobLog:
         if not end and is_final and len(text) <= BATCH:
             end = len(text)
         elif not end and (len(text) > BATCH or not self._has_new_output):
-            end = min(len(text), BATCH) - self._possible_secret_length(text[:BATCH])
+            end = self._last_safe_cut(text[:BATCH])
         self._append(text[end:])
         self._has_new_output = False
         return self._pages(self.redaction.text(text[:end]).encode()) if end else []
@@ -107,10 +107,20 @@ class JobLog:
         self._pending, self._pending_length = [], 0
         return text
 
-    def _possible_secret_length(self, text: str) -> int:
-        """Return the length of the longest end of `text` with which a secret starts."""
-        lengths = (n for secret in self._secrets for n in range(1, len(secret) + 1) if text.endswith(secret[:n]))
-        return max(lengths, default=0)
+    def _last_safe_cut(self, text: str) -> int:
+        """Return the last position that is not inside a secret, or inside an end of `text` with which one starts."""
+        cut = len(text)
+        earliest = cut - MAX_SECRET_BYTES  # overlapping matches could otherwise hold back all output
+        while cut > earliest and (
+            starts := [
+                start
+                for secret in self._secrets
+                for start in range(max(0, cut - len(secret) + 1), cut)
+                if text[start] == secret[0] and secret.startswith(text[start : start + len(secret)])
+            ]
+        ):
+            cut = min(starts)
+        return cut
 
     def _pages(self, added: bytes) -> list[Part]:
         first, data = self.size // PAGE_BYTES, self._page + added

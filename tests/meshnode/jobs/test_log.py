@@ -48,6 +48,25 @@ async def test_a_secret_is_hidden_wherever_the_output_is_cut(words, data):
     assert await stored.text() == text.replace(SECRET, "[hidden]")
 
 
+async def test_the_start_of_another_secret_does_not_split_one():
+    stored = Stored()
+    stored.log.hide([SECRET, "42 other"])
+    for piece in (SECRET + " ", "more"):
+        stored.log.add_output(piece.encode())
+        stored.flush()
+        stored.flush()
+    stored.flush(is_final=True)
+    assert await stored.text() == "[hidden] more"
+
+
+async def test_a_flood_of_a_repetitive_secret_does_not_stall_the_log():
+    stored = Stored()
+    stored.log.hide(["aaaa"])
+    stored.log.add_output(b"a" * (logs.BATCH + 4) + b" the end")
+    stored.flush(is_final=True)
+    assert (await stored.text()).endswith(" the end")
+
+
 async def test_an_incomplete_line_appears_once_the_output_pauses():
     stored = Stored()
     stored.log.add_output(b"done\nloading \xff...")
