@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 from urllib.parse import quote
 
 import click
@@ -17,8 +17,6 @@ from meshnode.cli.output import print_json, print_pairs, print_status, print_tab
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError
-
-T = TypeVar("T")
 
 POLL_S = 0.1
 STATUS_S = 1.0
