@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from meshnode.core.backoff import backoff_delay
-from meshnode.errors import Overloaded
+from meshnode.errors import MeshTimeout, Overloaded
 from meshnode.models.error_messages import format_cooldown, format_retry_delay
 from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call
@@ -37,6 +37,7 @@ class Throttle:
     def __init__(self, places: int, *, waiting: int = MAX_QUEUED) -> None:
         self.places = places
         self.running = 0
+        self.successes = 0
         self.allowed = float(places)
         self.paused_until = 0.0  # on the loop's clock
         self._queue: FairQueue[asyncio.Future[None]] = FairQueue()
@@ -92,7 +93,7 @@ class Throttle:
     async def wait(self, flow: Flow, *, first: bool = False) -> None:
         """Queue for a slot after `try_enter` has failed. first: go ahead of the flow's other requests.
 
-        Raises Overloaded if a cooldown begins, if the queue is full, or on timeout.
+        Raises Overloaded if a cooldown begins, if the server hangs, if the queue is full, or on timeout.
         """
         if self._queue.size >= self._waiting_max:
             full = Overloaded(f"{self._queue.size} calls are already queued for this model", retry_after_s=1.0)
@@ -136,6 +137,7 @@ class Throttle:
 
     def record_success(self) -> None:
         """Record a success and raise the limit."""
+        self.successes += 1
         self._has_answered = True
         self._cooldown_s *= COOLDOWN_DECAY
         if self.allowed < self.places:
@@ -163,10 +165,13 @@ class Throttle:
             wait_s = max(wait_s, self._cooldown_s)
         if wait_s > 0:
             self.paused_until = max(self.paused_until, asyncio.get_running_loop().time() + wait_s)
-            # Reject queued requests, so that they can fail over.
-            for slot in self._queue.clear():
-                if not slot.done():
-                    slot.set_exception(self._pause())
+            self.reject_queued(self._pause)
+
+    def reject_queued(self, error: Callable[[], Overloaded]) -> None:
+        """Reject the queued requests, so that they can fail over."""
+        for slot in self._queue.clear():
+            if not slot.done():
+                slot.set_exception(error())
 
     def _start(self, flow: Flow) -> None:
         self.running += 1
@@ -207,10 +212,13 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
                 raise Overloaded("this model has no free slot", retry_after_s=min(queued, MAX_COOLDOWN_S))
             with clock_stopped(call.origin.mark):
                 await throttle.wait(flow)
-        began = throttle.round
+        began, successes = throttle.round, throttle.successes
         try:
             answer = await backend(call)
-        except BaseException:
+        except BaseException as error:
+            is_timeout = isinstance(error, MeshTimeout) and verdict_of(error, call) is Verdict.FAILED
+            if is_timeout and throttle.successes == successes:  # the queue would advance by one timeout at a time
+                throttle.reject_queued(lambda: Overloaded("the model server has stopped responding to earlier calls"))
             throttle.leave(flow)
             raise
         if answer.status < 400:

@@ -49,8 +49,6 @@ OUTAGES: list[tuple[int, dict[str, Any], dict[str, str]]] = [
     (404, {"code": "model_not_found"}, {}),
 ]
 FAULTS = [*OUTAGES, "down", "reset", "silent", "web page"]
-#: A known shortfall, by seed and layout: the request succeeds, but waits for one timeout more than it should.
-EXTRA_TIMEOUTS = {(446, "pool"): 1}
 #: The status that a working server gives to each kind of bad request.
 BAD_REQUESTS = {"crash": 500, "invalid": 400, "absent": 404}
 
@@ -118,7 +116,7 @@ def dispatcher_for(layout: str, servers: list[Endpoint]) -> ModelDispatcher:
     return dispatcher
 
 
-async def simulate(layout: str, rng: Random, servers: list[Endpoint], extra_timeouts: int) -> None:
+async def simulate(layout: str, rng: Random, servers: list[Endpoint]) -> None:
     dispatcher, numbers, served = dispatcher_for(layout, servers), count(), 0
 
     def request(user: str, kind: str) -> Call:
@@ -138,7 +136,7 @@ async def simulate(layout: str, rng: Random, servers: list[Endpoint], extra_time
             response = await dispatcher.ask(request("tester", "valid"))
             assert response.status == 200
             # Only a silent server may delay it, and each only once.
-            assert now() - began < 1 + TIMEOUT_S * (len(servers) - 1 + extra_timeouts)
+            assert now() - began < 1 + TIMEOUT_S * (len(servers) - 1)
             served += 1
             await asyncio.sleep(rng.uniform(0, 6))
 
@@ -153,11 +151,7 @@ async def simulate(layout: str, rng: Random, servers: list[Endpoint], extra_time
     assert served >= 3
 
 
-@pytest.mark.parametrize("layout", ["nodes", "pool", "group"])
-@pytest.mark.parametrize("seed", SEEDS)
-def test_valid_request_succeeds_while_one_endpoint_is_healthy(
-    seed: int, layout: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def run_seed(seed: int, layout: str, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(f"{layout} {seed}")
     vendors = [Vendor(None), *(Vendor(rng) for _ in range(rng.choice([0, 1, 3, 6])))]
     rng.shuffle(vendors)
@@ -169,11 +163,23 @@ def test_valid_request_succeeds_while_one_endpoint_is_healthy(
 
     async def main() -> None:
         settings = [ModelSettings(base=f"http://s{n}", model=str(n), timeout_s=TIMEOUT_S) for n in range(len(vendors))]
-        servers = [Endpoint("m", one, f"n{one.model}", lambda: None) for one in settings]
-        await simulate(layout, rng, servers, EXTRA_TIMEOUTS.get((seed, layout), 0))
+        await simulate(layout, rng, [Endpoint("m", one, f"n{one.model}", lambda: None) for one in settings])
 
     chance.seed(seed)
     try:
         run(main())
     finally:
         chance.seed()
+
+
+@pytest.mark.parametrize("layout", ["nodes", "pool", "group"])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_valid_request_succeeds_while_one_endpoint_is_healthy(
+    seed: int, layout: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_seed(seed, layout, monkeypatch)
+
+
+def test_requests_queued_for_a_hung_server_fail_over_at_its_first_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Overload responses lower a server's limit to one slot, and then it hangs with a queue."""
+    run_seed(446, "pool", monkeypatch)
