@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -12,10 +12,40 @@ from meshnode.evaluation.results import Spent
 from meshnode.optimisation.search_space import Trial, best_of
 
 
+class HeldOut(msgspec.Struct, frozen=True, kw_only=True):
+    """The scores of the best state and the base on test examples that the search never saw, in percentage points.
+
+    interval, difference_interval: 95 % confidence intervals. difference: paired by example.
+    established: whether the best state is significantly better than the base.
+    """
+
+    examples: int
+    score: float
+    interval: tuple[float, float] | None
+    base_score: float
+    difference: float
+    difference_interval: tuple[float, float]
+    established: bool
+    failed: int = 0
+
+
+class TrialProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """A scored trial that has started. The other fields are those of `Trial`, so far."""
+
+    number: int
+    status: Literal["running", "dropped", "done"]
+    score: float
+    examples: int
+    note: str = ""
+    cost_usd: float | None = None
+    spent_usd: float | None = None
+
+
 class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The best state found, and all trials in order, starting with the base.
 
-    score, base_score: 100 * the mean score, rounded to 2 places.
+    score, base_score: 100 * the mean on the scoring set, rounded to 2 places. Selection makes `score` optimistic.
+    held_out: the unbiased scores; None without test examples.
     train, examples: the sizes of the demo source and the scoring set.
     evaluated: program runs, excluding resumed ones.
     complete: False if it was stopped early, for example by its dollar budget.
@@ -40,6 +70,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     save_error: str | None = None
     spent: Spent | None = None
     mixed: list[str] = []
+    held_out: HeldOut | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
@@ -55,6 +86,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
             "evaluated": self.evaluated,
             "seconds": round(self.seconds, 3),
         }
+        if self.held_out is not None:
+            value = {"held_out": msgspec.to_builtins(self.held_out), **value}
         if self.run is not None:
             value["run"] = self.run
         if self.save_error is not None:
@@ -75,6 +108,7 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     With `wait_out_outages` it is also reported during trials; until the base has finished, the scores are 0.
     waiting: why rows are slow. failed, failures: the failed rows of all trials, in total and by cause.
+    trials: those that have started, by number. is_testing: the search has ended, and the held-out test is running.
     """
 
     done: int
@@ -89,6 +123,8 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
     waiting: str | None = None
     failed: int = 0
     failures: dict[str, int] = {}
+    trials: list[TrialProgress] = []
+    is_testing: bool = False
 
 
 class BestState(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,6 +162,7 @@ def summary(trial: Trial) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "number": trial.number,
         "score": trial.score,
+        "examples": trial.examples,
         "failed": trial.failed,
         "demos": len(state.get("demos", ())),
         "note": trial.candidate.note,
@@ -139,4 +176,6 @@ def summary(trial: Trial) -> dict[str, Any]:
         fields["collected"] = len(trial.demos)
     if trial.error:
         fields["error"] = trial.error
-    return fields
+    if trial.dropped:
+        fields["dropped"] = True
+    return fields | {name: usd for name in ("cost_usd", "spent_usd") if (usd := getattr(trial, name)) is not None}

@@ -17,6 +17,8 @@ from meshnode.state.variable_declarations import declared_as
 #: A program's state in JSON's own types; see `meshnode.programs.app`. Never changed in place.
 State: TypeAlias = Mapping[str, Any]
 
+SEARCH_VERSION = 2  # stored with a run; see `Space.version`
+
 
 class OneOf(msgspec.Struct, frozen=True):
     """A variable that takes one of these values."""
@@ -40,6 +42,8 @@ class Space:
 
     base: the starting state, and the first candidate. demos: labelled examples, of which a state holds at most
     `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
+    examples: the scoring set. version: 1 for a run that a release without racing started. Resuming replays the
+    strategy, so it must propose what it did then.
     """
 
     base: State = field(default_factory=dict)
@@ -47,6 +51,8 @@ class Space:
     max_demos: int = 0
     instructions: Sequence[str] = ()
     variables: Mapping[str, Domain] = field(default_factory=dict)
+    examples: Sequence[Mapping[str, Any]] = ()
+    version: int = SEARCH_VERSION
 
     @property
     def shown(self) -> int:
@@ -75,10 +81,13 @@ class Candidate(msgspec.Struct, frozen=True):
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a candidate. Trial 0 is the base.
 
-    score: 100 * the mean score, rounded to 2 places.
+    score: 100 * the mean score, rounded to 2 places. That of a dropped trial is capped below its race's winner.
+    examples: how many it was scored on. dropped: it left the race early, and cannot be the result.
     demos: for a collecting trial, the solved examples with their predicted fields.
     error: why the trial could not run (score 0), or the error of its first failed example.
     failures: the number of failed examples by cause.
+    scores: by index into `Space.examples`. feedback: the metric's feedback or the error, for the worst examples.
+    cost_usd: the model cost of its examples. spent_usd: that of the whole run when it ended. None if unknown.
     """
 
     number: int
@@ -89,6 +98,11 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     demos: list[dict[str, Any]] = []
     error: str = ""
     failures: dict[str, int] = {}
+    dropped: bool = False
+    scores: dict[int, float] = {}
+    feedback: dict[int, str] = {}
+    cost_usd: float | None = None
+    spent_usd: float | None = None
 
     @property
     def is_scored(self) -> bool:
@@ -102,9 +116,9 @@ def digest(state: State) -> str:
 
 
 def best_of(trials: Sequence[Trial]) -> Trial:
-    """Return the highest-scoring trial. Ties go to the fewest demos, then the earliest."""
+    """Return the highest-scoring trial that was not dropped. Ties go to the fewest demos, then the earliest."""
     return min(
-        (trial for trial in trials if trial.is_scored),
+        (trial for trial in trials if trial.is_scored and not trial.dropped),
         key=lambda trial: (-trial.score, len(trial.candidate.state.get("demos", ())), trial.number),
     )
 

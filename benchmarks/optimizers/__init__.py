@@ -1,0 +1,1 @@
+"""Benchmarks of optimisation: scores, calls and dollars beside other optimisers."""

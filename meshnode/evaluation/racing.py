@@ -1,0 +1,133 @@
+"""Races candidates: scores them on the same examples in growing batches, and drops those that trail. No I/O.
+
+    race = Race(["a", "b", "c"], size=len(examples))
+    while wanted := race.wanted():
+        for key, positions in wanted.items():
+            race.add(key, [score(key, examples[at]) for at in positions])       # the examples are shuffled
+    race.leader, race.dropped
+
+Decisions depend on the scores alone, never on their timing, so a replay repeats them.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+
+K = TypeVar("K", bound=Hashable)
+
+FIRST_BATCH = 16
+MIN_BATCH = 8
+GROWTH = 0.25  # a batch adds at least this share of the examples so far
+Z = 1.645
+
+
+class Entrant(NamedTuple):
+    """A candidate's results on the first examples. costs: in dollars; None where unknown."""
+
+    scores: Sequence[float]
+    costs: Sequence[float | None]
+
+
+class Step(NamedTuple):
+    """A rule's decision. wanted: how many examples each entrant should have next; the others wait."""
+
+    wanted: Mapping[Any, int]
+    dropped: Collection[Any] = ()
+
+
+#: (the remaining entrants in their given order, the number of examples) -> the next step. If it wants no further
+#: example, the race ends. An entrant shows only the examples that the rule has requested.
+Rule: TypeAlias = Callable[[Mapping[Any, Entrant], int], Step]
+
+
+def drop_trailing(entrants: Mapping[Any, Entrant], size: int) -> Step:
+    """Drop the entrants whose paired deficit to the leader exceeds its margin. The rest see every example.
+
+    This is a heuristic after Maron and Moore (1993), not a test with a guaranteed error rate.
+    """
+    seen = min(len(one.scores) for one in entrants.values())
+    dropped = []
+    if 0 < seen < size:
+        leader = max((one.scores for one in entrants.values()), key=math.fsum)
+        dropped = [key for key, one in entrants.items() if _trails(one.scores, leader, size)]
+    remaining = [key for key in entrants if key not in dropped]
+    return Step(dict.fromkeys(remaining, next_batch_end(seen, size) if len(remaining) > 1 else size), dropped)
+
+
+def score_all(entrants: Mapping[Any, Entrant], size: int) -> Step:
+    """Score every entrant on every example."""
+    return Step(dict.fromkeys(entrants, size))
+
+
+def next_batch_end(seen: int, size: int) -> int:
+    """Return how many examples have been seen after the next batch."""
+    return min(size, seen + max(MIN_BATCH, int(GROWTH * seen)) if seen else FIRST_BATCH)
+
+
+def _trails(own: Sequence[float], leader: Sequence[float], size: int) -> bool:
+    count = len(own)
+    deficits = [theirs - mine for mine, theirs in zip(own, leader, strict=True)]
+    mean = math.fsum(deficits) / count
+    variance = math.fsum((one - mean) ** 2 for one in deficits) / count
+    return mean > Z * math.sqrt((variance + 1 / count) / count * (1 - count / size))
+
+
+def shuffled(size: int, seed: int) -> list[int]:
+    """Return the order in which all entrants see the examples. Data files are often sorted by label or difficulty."""
+    return random.Random(f"race {seed}").sample(range(size), size)
+
+
+class Race(Generic[K]):
+    """The state of one race over `size` examples. Ties go to the earlier key.
+
+    dropped: the keys that the rule has dropped, in that order.
+    """
+
+    def __init__(self, keys: Iterable[K], size: int, rule: Rule = drop_trailing) -> None:
+        self.size = size
+        self.dropped: list[K] = []
+        self._rule = rule
+        self._wanted = dict.fromkeys(keys, 0)  # the length of each key's prefix that the rule may see
+        self._scores: dict[K, list[float]] = {key: [] for key in self._wanted}
+        self._costs: dict[K, list[float | None]] = {key: [] for key in self._wanted}
+        self._is_over = not self._wanted
+
+    def add(self, key: K, scores: Sequence[float], costs: Sequence[float | None] | None = None) -> None:
+        """Append results for a key's next examples. Those that are not wanted yet stay hidden until they are."""
+        self._scores[key] += scores
+        self._costs[key] += [None] * len(scores) if costs is None else costs
+
+    def wanted(self) -> dict[K, range]:
+        """Decide as far as the results allow, and return the positions that are needed next; empty at the end."""
+        while not self._is_over:
+            needed = ((key, range(len(self._scores[key]), end)) for key, end in self._wanted.items())
+            if missing := {key: positions for key, positions in needed if positions}:
+                return missing
+            step = self._rule({key: self.entrant(key) for key in self.remaining}, self.size)
+            self.dropped += step.dropped
+            more = {key: min(end, self.size) for key, end in step.wanted.items()}
+            more = {key: end for key, end in more.items() if end > self._wanted[key]}
+            self._wanted |= more
+            self._is_over = not more
+        return {}
+
+    def entrant(self, key: K) -> Entrant:
+        """Return a key's results, as far as the rule has requested them."""
+        end = self._wanted[key]
+        return Entrant(self._scores[key][:end], self._costs[key][:end])
+
+    @property
+    def remaining(self) -> list[K]:
+        """The keys that have not been dropped, in their given order."""
+        dropped = set(self.dropped)
+        return [key for key in self._wanted if key not in dropped]
+
+    @property
+    def leader(self) -> K:
+        """The remaining key with the best score on the examples that all remaining keys with results have."""
+        scores = {key: self.entrant(key).scores for key in self.remaining}
+        common = min(filter(None, map(len, scores.values())), default=0)
+        return max(scores, key=lambda key: (bool(scores[key]), math.fsum(scores[key][:common])))
