@@ -179,6 +179,17 @@ def encode_advance(log_ms: int) -> bytes:
     return _encoder.encode(Advance(log_ms))
 
 
+def format_needed(entry: bytes) -> int:
+    """Return the state format that an entry's command needs."""
+    command = clients.command_in(entry)
+    if command is None or command.startswith((_SET_PREFIX, _SETS_PREFIX)):
+        return formats.FIRST
+    try:
+        return formats.SINCE.get(type(decode(_command_decoder, command)), formats.FIRST)
+    except MALFORMED:
+        return formats.FIRST
+
+
 def nests_too_deep(entry: bytes) -> bool:
     """Whether the machine would reject an entry, or its command, as too deeply nested."""
     if len(entry) <= MAX_NESTING:
@@ -252,11 +263,12 @@ class Machine:
         return outcomes, changes
 
     def check(self, command: Command) -> None:
-        """Raise RefusedByRule if the current state would reject the command. Call this before proposing."""
+        """Raise RefusedByRule if the current state would reject the command. Call this before proposing.
+
+        The state format is not checked, since the leader raises it on demand.
+        """
         if type(command) is variables.Set:
             refusal = self.variables.check(command)
-        elif (early := formats.too_early(self.format, command)) is not None:
-            refusal = early
         elif isinstance(command, _OF_SESSIONS):
             refusal = self.sessions.check(command)
         elif isinstance(command, _OF_ROUNDS):

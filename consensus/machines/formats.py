@@ -5,16 +5,18 @@ are therefore disabled until all replicas support them:
 
     index   entry             format
     40      Run(Take(…))      2         rejected by every replica, old or new: rule "format"
-    41      RaiseFormat(3)    3         proposed by the leader once all voters and learners report support for 3
+    41      RaiseFormat(3)    3         proposed by the leader just before a command that needs it, if the replicas
+                                        support 3
     42      Run(Take(…))      3         applied by every replica
 
-The format never decreases. A node that does not support it gets no vote and no log. It can still follow the committed
-stream, with snapshots in its own format, skipping unknown commands.
+The format never decreases, so it rises as late as possible: until then, every node can return to its previous release.
+A node that does not support it gets no vote and no log. It can still follow the committed stream, with snapshots in its
+own format, skipping unknown commands.
 
 To add a command type:
 
-    1. Add it to SINCE, with a format one above the last release's NEWEST. The leader raises the format
-       automatically before the first commands that follow the last node's upgrade.
+    1. Add it to SINCE, with a format one above the last release's NEWEST. Propose it only when a user asks for
+       the feature, because that ends the option to roll back. Add the format to docs/upgrading.md.
     2. Append its state to the end of the snapshot, and write and restore it only from that format on, so that
        snapshots in earlier formats stay byte-identical.
     3. Handle rejection by the rule "format": report the nodes to upgrade (`Member.format`) or work without it.

@@ -176,7 +176,7 @@ class Submitter:
         members = self._mesh.members()
         old = [one.name for one in members if one.role == "node" and one.state != "left" and one.format < FORMAT]
         if old and state.machine.format < FORMAT:
-            with suppress(InvalidInput):  # any command makes the leader raise the format, if the voters allow it
+            with suppress(InvalidInput):  # any run command makes the leader raise the format, if the voters allow it
                 await state.propose(ControlRun("", "cancel"))
             await state.barrier("linearizable")
             if state.machine.format < FORMAT:

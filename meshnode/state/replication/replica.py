@@ -20,7 +20,7 @@ import structlog
 
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
 from consensus.machines import formats
-from consensus.machines.composite import Change, Machine, encode_advance, nests_too_deep
+from consensus.machines.composite import Change, Machine, encode_advance, format_needed, nests_too_deep
 from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import (
@@ -101,6 +101,7 @@ class Replica:
         self.is_aside = False  # suspends the core's clock, so that it starts no elections
         self.leader_changes = 0
         self.supported_format: Callable[[], int] = lambda: formats.FIRST  # newest format all replicas support
+        self.proposed_format = formats.FIRST  # by this node as leader; the machine may not have applied it yet
         self._led_by: str | None = None
         self._lost_logs: dict[str, float] = {}  # node id -> Unix time of detection
         self._store = store
@@ -213,6 +214,8 @@ class Replica:
             raise EntryTooLarge(largest, self._settings.max_entry_bytes)
         if largest > MAX_NESTING and any(map(nests_too_deep, entries)):
             raise EntryTooDeep(MAX_NESTING)
+        if self.machine.format < formats.NEWEST:
+            self._raise_format(entries)
         batch = ProposalBatch(entries, receiver)
         self._waiting.append(batch)
         if not self._flushing:
@@ -223,6 +226,13 @@ class Replica:
                 asyncio.get_running_loop().call_soon(self._unflush)
                 self._propose_waiting()
         return batch
+
+    def _raise_format(self, entries: list[bytes]) -> None:
+        """Queue a RaiseFormat ahead of entries that need a newer format, if the replicas support it."""
+        for needed in set(map(format_needed, entries)):
+            if self.machine.format < needed <= self.supported_format():
+                self.proposed_format = max(self.proposed_format, needed)
+                self._waiting.append(ProposalBatch((formats.encode_raise_format(needed),), None))
 
     def answer(self, peer: str, raw: bytes) -> None:
         """Send a response after the commit index, so that a follower can read its own write."""
@@ -296,8 +306,8 @@ class Replica:
             self._run(due)
 
     def advance(self) -> None:
-        """On the leader, advance the log clock while sessions are active or a format upgrade is due."""
-        if self.leads and (len(self.machine.sessions) or self.supported_format() > self.machine.format):
+        """On the leader, advance the log clock while sessions are active."""
+        if self.leads and len(self.machine.sessions):
             self._waiting.append(ProposalBatch(self._leader_entries(), None))
             self._propose_waiting()
 
@@ -344,12 +354,10 @@ class Replica:
             self._spread_soon()
 
     def _leader_entries(self) -> tuple[bytes, ...]:
-        """Build the leader's periodic entries: the log time, and a format upgrade once all replicas support it."""
+        """Build the leader's periodic entries: the log time."""
         self._advanced_at = _clock()
         base_ms, began = self._term_began
-        advance = encode_advance(base_ms + int((self._advanced_at - began) * 1000))
-        newest = self.supported_format()
-        return (advance, formats.encode_raise_format(newest)) if newest > self.machine.format else (advance,)
+        return (encode_advance(base_ms + int((self._advanced_at - began) * 1000)),)
 
     def _perform(self, effect: Effect | SendResponse) -> None:
         match effect:
@@ -421,6 +429,7 @@ class Replica:
 
     def _apply(self, effect: Apply) -> None:
         machine, first, entries = self.machine, effect.first_index, effect.entries
+        former_format = machine.format
         if first > machine.index and not any(map(_kind, entries)):  # the common case
             data = list(map(_data, entries))
             answers, changes = machine.apply_all(first, data)
@@ -431,6 +440,12 @@ class Replica:
             outcomes, stretches, changes = self._apply_mixed(first, entries)
         if machine.format > formats.NEWEST:  # after a downgrade this replica would diverge
             raise ConsensusError(formats.too_new(machine.format))
+        if machine.format != former_format:
+            log.warning(
+                "state format raised for a feature's first use; releases that lack it can no longer run on this data",
+                format=machine.format,
+                before=former_format,
+            )
         self._batches.applied(effect, outcomes)
         last = first + len(entries) - 1
         self._applied(last, stretches, changes)
@@ -485,6 +500,7 @@ class Replica:
         if effect.leader not in (None, self._led_by):
             self.leader_changes += 1
         self._led_by = effect.leader
+        self.proposed_format = formats.FIRST
         self._driver.expedite()  # a follower's idle interval is too long for a leader
         log.info("role", role=effect.role.value, term=effect.term, leader=effect.leader)
         self._changed()

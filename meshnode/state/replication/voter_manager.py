@@ -39,7 +39,6 @@ class VoterManager:
         self._leaving: dict[str, int] = {}  # node id -> leaving incarnation; a later one has rejoined
         self._dead_since: dict[str, float] = {}
         self._retiring_since = 0  # the core's tick at which this leader began to leave
-        self._agreed = formats.FIRST  # newest format that all replicas supported under this leader
         self._wakeup = asyncio.Event()  # a member or the leader changed
         replica.supported_format = self.supported_format
 
@@ -75,13 +74,7 @@ class VoterManager:
         """Return whether frequent checks are needed, for example to promote learners or expire sessions."""
         replica = self._replica
         now = replica.configuration
-        return replica.leads and bool(
-            now.learners
-            or now.outgoing
-            or self._leaving
-            or len(replica.machine.sessions)
-            or self.supported_format() > replica.machine.format
-        )
+        return replica.leads and bool(now.learners or now.outgoing or self._leaving or len(replica.machine.sessions))
 
     def can_retire(self) -> bool:
         """Return whether this node should leave the configuration before it stops."""
@@ -150,21 +143,20 @@ class VoterManager:
             raise NoLeader("the change timed out; check `meshnode status` and retry") from None
 
     def supported_format(self) -> int:
-        """Return the newest format that all replicas, dead or alive, support. The leader will commit it next."""
-        if self._replica.machine.format < formats.NEWEST:
-            by_node = {member.node_id: member.format for member in self._mesh.members()}
-            agreed = min(
-                formats.NEWEST, *(by_node.get(node, formats.FIRST) for node in self._replica.configuration.members)
-            )
-            self._agreed = max(self._agreed, agreed)
-        return self._agreed
+        """Return the newest format that all replicas, dead or alive, support.
+
+        A replica that the member list has forgotten does not count, or one lost host would block every new feature.
+        If it returns with an older release, it is excluded like any downgraded node.
+        """
+        replicas = self._replica.configuration.members
+        return min([formats.NEWEST, *(m.format for m in self._mesh.members() if m.node_id in replicas)])
 
     def _live_nodes(self) -> set[str]:
         return {m.node_id for m in self._mesh.members() if m.state == "alive" and m.role == "node"}
 
     def _eligible(self) -> set[str]:
         """Return the live nodes that support the current or pending state format."""
-        needed = max(self._agreed, self._replica.machine.format)
+        needed = max(self._replica.proposed_format, self._replica.machine.format)
         return self._live_nodes() & {m.node_id for m in self._mesh.members() if m.format >= needed}
 
     def reconcile(self) -> None:

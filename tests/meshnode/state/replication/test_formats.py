@@ -1,44 +1,72 @@
-"""The state format is upgraded only once every voter supports it."""
+"""The state format rises when a command first needs it, and only if the replicas support it."""
 
 from __future__ import annotations
 
 import pytest
+from structlog.testing import capture_logs
 
-from consensus.machines import formats
+import meshnode
+from consensus.machines.api_keys import AddKey, ApiKey
+from consensus.machines.ledger import Limit, Rules
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.node import listeners
+from meshnode.recovery import Reason
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.waiting import until
 
-OLD, NEW = formats.FIRST, formats.FIRST + 1
+LIMIT = Limit("model gpt", Rules(requests=10))  # needs format 3
+ADD_KEY = AddKey(ApiKey("alice", bytes(32)))  # needs format 4
 
 
-async def test_format_upgrades_with_the_last_voter_and_excludes_older_nodes(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(formats, "NEWEST", NEW)
+async def start_old(nodes: Nodes, name: str, newest: int) -> meshnode.Node:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(listeners, "ReleaseInfo", lambda **_: ReleaseInfo(format=newest))
+        return await nodes.start(name)
 
-    async def start_old(name: str) -> None:
-        with monkeypatch.context() as patch:
-            patch.setattr(listeners, "ReleaseInfo", lambda **_: ReleaseInfo(format=OLD))
-            await nodes.start(name)
 
-    await start_old("old")
+async def test_format_rises_only_as_far_as_a_command_needs_and_is_logged(nodes: Nodes) -> None:
+    leader = await nodes.start("leader")
+    client = await nodes.start("client", role="client")
+    await client.variables.register("x", int, 0)
+    await client.variables.set("x", 1)
+    assert leader.status()["format"] == 2
+    with capture_logs() as logs:
+        for command, expected in ((LIMIT, 3), (LIMIT, 3), (ADD_KEY, 4)):
+            await client.mesh.state.propose(command)
+            assert leader.status()["format"] == expected
+    assert [(one["before"], one["format"]) for one in logs if "before" in one and "format" in one] == [(2, 3), (3, 4)]
+
+
+async def test_an_older_voter_holds_the_format_back_and_cannot_vote_once_it_has_risen(nodes: Nodes) -> None:
     newer = await nodes.start("n1")
     await nodes.start("n2")
+    old = await start_old(nodes, "old", 3)
     await sees_voters(newer, 3)
-    await newer.variables.register("x", int, 0)
-    await newer.variables.set("x", 1)
+    with pytest.raises(meshnode.InvalidInput) as refused:
+        await newer.mesh.state.propose(ADD_KEY)
+    assert refused.value.reason == Reason.NEEDS_UPGRADE
     status = newer.status()
-    assert (status["format"], status["outdated"]) == (OLD, [nodes["old"].node_id])
+    assert (status["format"], status["outdated"]) == (2, [old.node_id])
+    await newer.mesh.state.propose(LIMIT)
 
     await nodes.running.pop("old").stop()
-    for node in nodes.running.values():
-        await until(lambda node=node: node.status()["format"] == NEW, "the next format")
+    await until(lambda: old.node_id not in (*newer.status()["voters"], *newer.status()["learners"]), "its removal")
+    await newer.mesh.state.propose(ADD_KEY)
 
-    await start_old("late")
-    late = nodes["late"].node_id
-    assert await nodes["late"].variables.get("x", consistency="linearizable") == 1
+    late = await start_old(nodes, "late", 3)
+    await newer.variables.register("x", int, 1)
+    assert await late.variables.get("x", consistency="linearizable") == 1
     await nodes.start("n3")
     await sees_voters(newer, 3)
-    assert late not in newer.status()["voters"]
+    assert late.node_id not in newer.status()["voters"]
+
+
+async def test_a_voter_that_the_member_list_has_forgotten_does_not_block_a_feature(nodes: Nodes, tmp_path) -> None:
+    await nodes.start_voters(3, tmp_path)
+    await nodes.close()
+    nodes.running.clear()
+    for name in ("n1", "n2"):
+        (tmp_path / name / "peers.json").unlink(missing_ok=True)
+        node = await nodes.start(name, data_dir=tmp_path / name)
+    assert len(node.members()) == 2
+    await node.mesh.state.propose(ADD_KEY, 60)
