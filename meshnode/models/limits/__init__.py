@@ -16,6 +16,7 @@ budget_refusals    which budget paused a run, and whether it has room again
 budget_calendar    the current budget day and month
 prices             request costs, from the rates in `price_list`
 spend_records      spending history, stored by `spend_database`
+spend_rollup       turns old hourly records into monthly ones
 spend_replication  copies of the history on other nodes, and mesh-wide totals
 spend_checkpoint   recovers budget leases after a crash
 """

@@ -5,8 +5,12 @@ Writes survive a process crash but not a power loss: there is no fsync, so they 
 
 from __future__ import annotations
 
+import calendar
 import sqlite3
+import time
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Literal, TypeAlias
 
 import structlog
 
@@ -18,7 +22,19 @@ FILE = "spending.db"
 #: The scopes that limits apply to and spending is grouped by.
 SCOPES = ("model", "user", "program", "run", "node")
 
-_TABLES = """
+KEY = "hour, model, program, run, node, user"
+#: The source, the key of a spend record, and its sums.
+Row: TypeAlias = tuple[str, int, str, str, str, str, str, int, int, int, int, int, int]
+#: The replicated tables. In `rolled_up`, `hour` is the first of a month.
+Table: TypeAlias = Literal["copies", "rolled_up"]
+
+_LAST_HOUR = 70_000_000  # in the year 9955
+_REPLICATED = """(
+    serial INTEGER PRIMARY KEY AUTOINCREMENT, source TEXT,
+    hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT,
+    calls INTEGER, prompt INTEGER, completion INTEGER, money INTEGER, unpriced INTEGER, cut INTEGER,
+    UNIQUE (source, hour, model, program, run, node, user))"""
+_TABLES = f"""
 CREATE TABLE IF NOT EXISTS spent (
     hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT,
     calls INTEGER, prompt INTEGER, completion INTEGER, money INTEGER, unpriced INTEGER,
@@ -31,12 +47,24 @@ CREATE TABLE IF NOT EXISTS cut_off (
     hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT, money INTEGER);
 CREATE TABLE IF NOT EXISTS life (boot TEXT, life INTEGER);
 CREATE TABLE IF NOT EXISTS source (id TEXT);
-CREATE TABLE IF NOT EXISTS copies (
-    serial INTEGER PRIMARY KEY AUTOINCREMENT, source TEXT,
-    hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT,
-    calls INTEGER, prompt INTEGER, completion INTEGER, money INTEGER, unpriced INTEGER, cut INTEGER,
-    UNIQUE (source, hour, model, program, run, node, user));
+CREATE TABLE IF NOT EXISTS copies {_REPLICATED};
+CREATE TABLE IF NOT EXISTS rolled_up {_REPLICATED};
 """
+
+
+def month_hours(hour: int) -> tuple[int, int]:
+    """Return the first hour of an hour's UTC month, and that of the next month. Hours count from 1970."""
+    year, month, *_ = time.gmtime(min(max(hour, 0), _LAST_HOUR) * 3600)
+    start = calendar.timegm((year, month, 1, 0, 0, 0)) // 3600
+    return start, start + 24 * calendar.monthrange(year, month)[1]
+
+
+def merge_rows(database: sqlite3.Connection, table: Table, rows: Iterable[Row]) -> None:
+    """Store each row under a new serial, unless the table has one with its key that is at least as large."""
+    known = f"SELECT 1 FROM {table} WHERE (source, {KEY}) = (?, ?, ?, ?, ?, ?, ?) AND calls >= ? AND money >= ?"  # noqa: S608
+    for row in rows:
+        if database.execute(known, (*row[:8], row[10])).fetchone() is None:
+            database.execute(f"REPLACE INTO {table} VALUES (NULL{', ?' * len(row)})", row)  # noqa: S608
 
 
 class SpendDatabase:

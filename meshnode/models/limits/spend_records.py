@@ -18,7 +18,7 @@ from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import StorageError
 from meshnode.mesh import Request
-from meshnode.models.limits.spend_database import SpendDatabase
+from meshnode.models.limits.spend_database import KEY, SpendDatabase, month_hours
 from meshnode.models.request_types import Origin, Usage
 
 WRITE_S = 0.1  # flush interval, and so the most that a crash can lose
@@ -38,11 +38,19 @@ _ADD_UNCONFIRMED = """UPDATE cut_off SET money = money + ?
 SUMS = "sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut)"
 ALL_ROWS = """(SELECT *, 0 AS cut FROM spent
     UNION ALL SELECT hour, model, program, run, node, user, 0, 0, 0, money, 0, money FROM cut_off)"""
+#: The columns that hourly and monthly rows share.
+COLUMNS = f"{KEY}, calls, prompt, completion, money, unpriced, cut"
 
 
 def comparable(by: By, name: str) -> str:
     """Return a name in the form in which it is compared. User names ignore the case of ASCII letters."""
     return name.translate(_LOWER) if by == "user" else name
+
+
+def query_parameters(by: By, since: float, only: str) -> dict[str, object]:
+    """Return the SQL parameters of a spend query. A rolled-up month counts whole if `since` falls into it."""
+    hour = int(since // 3600)
+    return {"hour": hour, "month": month_hours(hour)[0], "only": comparable(by, only)}
 
 
 def compared_column(by: By) -> str:
@@ -136,9 +144,10 @@ class SpendRecords:
         if self.database.is_empty:
             return []
         rows = self.database.connection().execute(
-            f"SELECT {by}, {SUMS} FROM {ALL_ROWS}"  # noqa: S608 - one of By
-            f" WHERE hour >= ? AND ? IN ('', {compared_column(by)}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT ?",
-            (int(since // 3600), comparable(by, only), MAX_ROWS),
+            f"SELECT {by}, {SUMS} FROM (SELECT * FROM {ALL_ROWS} WHERE hour >= :hour"  # noqa: S608 - one of By
+            f" UNION ALL SELECT {COLUMNS} FROM rolled_up WHERE source = (SELECT id FROM source) AND hour >= :month)"
+            f" WHERE :only IN ('', {compared_column(by)}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT {MAX_ROWS}",
+            query_parameters(by, since, only),
         )
         return [SpendTotal(*row) for row in rows]
 

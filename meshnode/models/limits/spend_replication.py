@@ -2,7 +2,7 @@
 
 Each spend database is a source with a unique id. Its rows only grow, so copies merge by taking the larger one. A node
 pushes all rows it holds, including copies, to the REPLICAS live nodes with the lowest ids. History thus survives the
-gradual replacement of every node. It grows without bound, which is why it is not in the Raft log.
+gradual replacement of every node. It is too large for the Raft log, even though `spend_rollup` shrinks old months.
 """
 
 from __future__ import annotations
@@ -10,8 +10,11 @@ from __future__ import annotations
 import asyncio
 import secrets
 import sqlite3
-from collections.abc import Iterable
-from typing import Any, ClassVar, TypeAlias
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
 
 import structlog
 
@@ -19,8 +22,11 @@ from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Member, Mesh, Request
+from meshnode.models.limits.budget_calendar import DAY_S
+from meshnode.models.limits.spend_database import KEY, Row, Table
 from meshnode.models.limits.spend_records import (
     ALL_ROWS,
+    COLUMNS,
     MAX_ROWS,
     SUMS,
     GetSpend,
@@ -28,7 +34,9 @@ from meshnode.models.limits.spend_records import (
     SpendTotal,
     comparable,
     compared_column,
+    query_parameters,
 )
+from meshnode.models.limits.spend_rollup import roll_up, store_hourly, store_monthly
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -36,11 +44,7 @@ REPLICAS = 3
 PUSH_INTERVAL_S = 0.5
 PUSH_TIMEOUT_S = 1.0
 PAGE_ROWS = 500
-
-#: The source, the key of a spend record, and its sums.
-Row: TypeAlias = tuple[str, int, str, str, str, str, str, int, int, int, int, int, int]
-_KEY = "hour, model, program, run, node, user"
-_IS_KNOWN = f"SELECT 1 FROM copies WHERE (source, {_KEY}) = (?, ?, ?, ?, ?, ?, ?) AND calls >= ? AND money >= ?"  # noqa: S608
+REMEMBERED_PEERS = 256
 
 
 class StoreSpend(Request[None], array_like=True, frozen=True):
@@ -53,6 +57,24 @@ class StoreSpend(Request[None], array_like=True, frozen=True):
     rows: list[Row]
 
 
+class StoreMonthlySpend(Request[None], array_like=True, frozen=True):
+    """Request to store copies of rolled-up spend records."""
+
+    command: ClassVar[str] = "mesh.models.spend.store_monthly"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = None
+
+    rows: list[Row]
+
+
+class GetProcessId(Request[str], array_like=True, frozen=True):
+    """Request for an id that changes when a node restarts, and may thus have lost its copies."""
+
+    command: ClassVar[str] = "mesh.models.spend.process"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = str
+
+
 class SpentBySource(Request[dict[str, list[SpendTotal]]], array_like=True, frozen=True):
     """Request for the totals of a node's own records and of its copies, by source."""
 
@@ -61,6 +83,15 @@ class SpentBySource(Request[dict[str, list[SpendTotal]]], array_like=True, froze
     reply: ClassVar[Any] = dict[str, list[SpendTotal]]
 
     query: GetSpend
+
+
+@dataclass
+class _Progress:
+    """The last serial of each table that a peer's process has stored. An older release has no `process_id`."""
+
+    incarnation: tuple[object, ...]
+    process_id: str | None
+    sent: dict[Table, int] = field(default_factory=dict)
 
 
 class SpendReplication:
@@ -72,16 +103,30 @@ class SpendReplication:
         self._spending = spending
         self._database = spending.database
         self._new_source = f"{node_id}/{secrets.token_hex(4)}"
-        self._sent: dict[tuple[object, ...], int] = {}  # the last serial that each replica process has stored
+        self._progress: dict[str, _Progress] = {}  # by node id, least recently used first; it outlasts a peer's sleep
         self._unsupported: set[tuple[object, ...]] = set()  # processes of older releases
         mesh.serve(StoreSpend, lambda request, _: self._store(request.rows))
+        mesh.serve(StoreMonthlySpend, lambda request, _: self._store_monthly(request.rows))
+        mesh.serve(GetProcessId, lambda *_: self._new_source)
         mesh.serve(SpentBySource, lambda request, _: self._totals(request.query))
 
     async def run(self) -> None:
-        """Push new rows periodically, until cancelled."""
+        """Roll up old rows and push new ones periodically, until cancelled."""
+        rolled_up_on = None
         while True:
             await asyncio.sleep(PUSH_INTERVAL_S)
+            if rolled_up_on != (today := time.time() // DAY_S):
+                rolled_up_on = today
+                await self._roll_up()
             await self.push()
+
+    async def _roll_up(self) -> None:
+        if self._database.is_empty:
+            return
+        try:
+            await roll_up(self._database.connection(), self._own_source(), time.time())
+        except (sqlite3.Error, OSError) as error:
+            log.warning("could not roll up old spend records; retrying tomorrow", error=str(error))
 
     async def push(self) -> None:
         """Send each replica the rows it lacks. Failures are left to the next push."""
@@ -90,7 +135,6 @@ class SpendReplication:
         peers = {_process(one): one for one in replica_candidates(self._mesh) if one.node_id != self._node_id}
         self._unsupported &= peers.keys()
         replicas = [process for process in peers if process not in self._unsupported][:REPLICAS]
-        self._sent = {process: self._sent.get(process, 0) for process in replicas}
         if not replicas:
             return
         try:
@@ -104,7 +148,7 @@ class SpendReplication:
         database = self._database
         if (since := database.changed_since) is None:
             return
-        query = f"SELECT ?, {_KEY}, {SUMS} FROM {ALL_ROWS} WHERE hour >= ? GROUP BY {_KEY}"  # noqa: S608
+        query = f"SELECT ?, {KEY}, {SUMS} FROM {ALL_ROWS} WHERE hour >= ? GROUP BY {KEY}"  # noqa: S608
         rows = database.connection().execute(query, (self._own_source(), since)).fetchall()
         database.changed_since = None
         try:
@@ -116,17 +160,40 @@ class SpendReplication:
             raise
 
     async def _push_to(self, member: Member) -> None:
-        process, query = _process(member), "SELECT * FROM copies WHERE serial > ? ORDER BY serial LIMIT ?"
         try:
-            database = self._database.connection()
-            while page := database.execute(query, (self._sent.get(process, 0), PAGE_ROWS)).fetchall():
-                request = StoreSpend([row[1:] for row in page])
-                await self._mesh.request(member.node_id, request, timeout_s=PUSH_TIMEOUT_S)
-                self._sent[process] = page[-1][0]
+            progress = await self._progress_of(member)
+            await self._send(member, progress, "copies", StoreSpend)
+            if progress.process_id is not None:
+                await self._send(member, progress, "rolled_up", StoreMonthlySpend)
         except UnknownMethod:
-            self._unsupported.add(process)
+            self._unsupported.add(_process(member))
         except (MeshError, sqlite3.Error, OSError) as error:
             log.debug("could not replicate spend records", peer=member.name, error=str(error))
+
+    async def _progress_of(self, member: Member) -> _Progress:
+        """Return a peer's progress. A new incarnation resets it only after a restart, not after sleep or a move."""
+        progress = self._progress.get(member.node_id)
+        if progress is None or progress.incarnation != _process(member):
+            try:
+                process_id = await self._mesh.request(member.node_id, GetProcessId(), timeout_s=PUSH_TIMEOUT_S)
+            except UnknownMethod:
+                process_id = None
+            is_same = progress is not None and process_id is not None and progress.process_id == process_id
+            progress = _Progress(_process(member), process_id, progress.sent if progress and is_same else {})
+        self._progress.pop(member.node_id, None)
+        self._progress[member.node_id] = progress
+        if len(self._progress) > REMEMBERED_PEERS:
+            del self._progress[next(iter(self._progress))]
+        return progress
+
+    async def _send(
+        self, member: Member, progress: _Progress, table: Table, request: type[StoreSpend | StoreMonthlySpend]
+    ) -> None:
+        database = self._database.connection()
+        query = f"SELECT * FROM {table} WHERE serial > ? ORDER BY serial LIMIT ?"  # noqa: S608
+        while page := database.execute(query, (progress.sent.get(table, 0), PAGE_ROWS)).fetchall():
+            await self._mesh.request(member.node_id, request([row[1:] for row in page]), timeout_s=PUSH_TIMEOUT_S)
+            progress.sent[table] = page[-1][0]
 
     def _own_source(self) -> str:
         """Store this database's id, unless it has one, and return it."""
@@ -135,11 +202,18 @@ class SpendReplication:
             return str(database.execute("SELECT id FROM source").fetchone()[0])
 
     def _store(self, rows: list[Row]) -> None:
+        with self._storing() as database:
+            store_hourly(database, rows)
+
+    def _store_monthly(self, rows: list[Row]) -> None:
+        with self._storing() as database:
+            store_monthly(database, self._own_source(), rows)
+
+    @contextmanager
+    def _storing(self) -> Iterator[sqlite3.Connection]:
         try:
             with self._database.connection() as database:
-                for row in rows:
-                    if database.execute(_IS_KNOWN, (*row[:8], row[10])).fetchone() is None:
-                        database.execute(f"REPLACE INTO copies VALUES (NULL{', ?' * len(row)})", row)  # noqa: S608
+                yield database
         except (sqlite3.Error, OSError) as error:
             raise StorageError(f"cannot store model spend ({error}); {failed_writes.ADVICE}") from None
 
@@ -152,10 +226,12 @@ class SpendReplication:
             database = self._database.connection()
             (source,) = database.execute("SELECT id FROM source").fetchone() or (self._new_source,)
             for other, *row in database.execute(
-                f"SELECT source, {query.by}, {SUMS} FROM copies"  # noqa: S608 - one of By
-                f" WHERE source != ? AND hour >= ? AND ? IN ('', {compared_column(query.by)})"
-                " GROUP BY 1, 2 ORDER BY 6 DESC LIMIT ?",
-                (source, int(query.since // 3600), comparable(query.by, query.only), 10 * MAX_ROWS),
+                f"SELECT source, {query.by}, {SUMS} FROM ("  # noqa: S608 - one of By
+                f"SELECT source, {COLUMNS} FROM copies WHERE hour >= :hour"
+                f" UNION ALL SELECT source, {COLUMNS} FROM rolled_up WHERE hour >= :month)"
+                f" WHERE source != :source AND :only IN ('', {compared_column(query.by)})"
+                f" GROUP BY 1, 2 ORDER BY 6 DESC LIMIT {10 * MAX_ROWS}",
+                {"source": source, **query_parameters(query.by, query.since, query.only)},
             ):
                 found.setdefault(other, []).append(SpendTotal(*row))
         except sqlite3.Error as error:
