@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from meshnode.integrations.dspy.link import Link
     from meshnode.integrations.dspy.optimizers import MeshBootstrapFewShot, MeshEvaluate, MeshRandomSearch
     from meshnode.integrations.dspy.session import DspySession
+    from meshnode.integrations.dspy.wide_gepa import MeshGEPA
     from meshnode.models.request_types import Answer, Call
     from meshnode.optimisation.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
@@ -268,6 +269,11 @@ class BlockingMesh:
     def RandomSearch(self, **options: Any) -> MeshRandomSearch:  # noqa: N802 - as above
         """Return a `dspy.BootstrapFewShotWithRandomSearch` that tries seeds concurrently, with the same result."""
         made: MeshRandomSearch = self._dspy("optimizers").MeshRandomSearch(mesh_slots=self.slots, **options)
+        return made
+
+    def GEPA(self, metric: Any, **options: Any) -> MeshGEPA:  # noqa: N802 - as above
+        """Return a `dspy.GEPA` that runs `width` (8) reflections at a time, and validates only the best child."""
+        made: MeshGEPA = self._dspy("wide_gepa").MeshGEPA(metric, mesh_threads=self._threads, **options)
         return made
 
     def DemoConsensus(self, **options: Any) -> DemoConsensus:  # noqa: N802 - an optimizer as those above

@@ -15,6 +15,7 @@
     consensus, demos     DemoConsensus and its worker side
     cache, cache_setup   DSPy's cache, shared across the mesh
     optimizers           parallel Evaluate, BootstrapFewShot and RandomSearch
+    wide_gepa            GEPA with concurrent reflections
     evaluation_store     stores the outcome of mesh.Evaluate as a run
     internals            guarded access to private DSPy and LiteLLM APIs
 

@@ -1,0 +1,101 @@
+"""A `dspy.GEPA` that reflects on several minibatches concurrently, and validates only the most promising child."""
+
+from __future__ import annotations
+
+import contextvars
+import copy
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import dspy
+from dspy.teleprompt.gepa import instruction_proposal
+from dspy.teleprompt.gepa.gepa_utils import DspyAdapter
+
+from meshnode.errors import InvalidInput
+from meshnode.optimisation.reflective.wide_steps import MINIBATCH, WIDTH, BestNewChild, WideSampling
+
+Texts = dict[str, str]
+Records = Mapping[str, Sequence[Mapping[str, Any]]]
+
+_BuiltIn: Any = getattr(instruction_proposal, "InstructionProposer", object)  # DSPy 3.4 has none
+
+
+class MeshGEPA(dspy.GEPA):
+    """A `dspy.GEPA` with `width` proposals in each step. An `instruction_proposer` is called from several threads.
+
+    The thread count is `num_threads`, else `mesh_threads()`, else DSPy's. Strategies in `gepa_kwargs` take precedence.
+    """
+
+    def __init__(
+        self, metric: Any, *, width: int = WIDTH, mesh_threads: Callable[[], int | None] = lambda: None, **options: Any
+    ) -> None:
+        if not isinstance(width, int) or width < 1:
+            raise InvalidInput(f"width is {width!r}; give the number of proposals in each step, 1 or more")
+        super().__init__(metric, **options)
+        self._width = width
+        self._mesh_threads = mesh_threads
+
+    def compile(self, student: Any, **options: Any) -> Any:
+        """Return the best program; see `dspy.GEPA`."""
+        own = self.custom_instruction_proposer
+        stock = DspyAdapter(
+            student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own
+        )
+        kind = _ConcurrentBuiltIn if own is None or isinstance(own, _BuiltIn) else _ConcurrentProposer
+        threads = ThreadPoolExecutor(self._width, thread_name_prefix="reflection")
+        proposer = kind(stock.propose_new_texts, dict(student.named_predictors()), threads)
+        wide: Any = copy.copy(self)
+        wide.custom_instruction_proposer = proposer
+        wide.num_threads = self.num_threads or self._mesh_threads()
+        minibatch = self.reflection_minibatch_size or MINIBATCH
+        wide.gepa_kwargs = {
+            "sampling_strategy": WideSampling(self._width, minibatch, lambda: wide.max_metric_calls),
+            "selection_strategy": BestNewChild(),
+            **self.gepa_kwargs,
+            "callbacks": [*(self.gepa_kwargs.get("callbacks") or ()), proposer],
+        }
+        try:
+            return dspy.GEPA.compile(wide, student, **options)
+        finally:
+            self.max_metric_calls = wide.max_metric_calls  # `compile` derives it from `auto`
+            threads.shutdown(wait=False, cancel_futures=True)
+
+
+class _ConcurrentProposer:
+    """An instruction proposer and GEPA callback that starts each reflection when GEPA announces it.
+
+    GEPA announces all proposals of a step, and then requests them in turn. If one fails, it requests all again.
+    """
+
+    def __init__(self, propose: Callable[..., Texts], predictors: Collection[str], threads: ThreadPoolExecutor) -> None:
+        self._propose = propose
+        self._predictors = predictors
+        self._threads = threads
+        self._started: dict[Hashable, Future[Texts]] = {}
+
+    def on_iteration_start(self, _event: Mapping[str, Any]) -> None:
+        self._started.clear()
+
+    def on_proposal_start(self, event: Mapping[str, Any]) -> None:
+        if names := [name for name in event["components"] if name in self._predictors]:  # not the code of a dspy.Flex
+            job = event["parent_candidate"], event["reflective_dataset"], names
+            self._started[_identity(*job)] = self._threads.submit(contextvars.copy_context().run, self._propose, *job)
+
+    def __call__(self, candidate: Texts, reflective_dataset: Records, components_to_update: list[str]) -> Texts:
+        key = _identity(candidate, reflective_dataset, components_to_update)
+        if key not in self._started:
+            return self._propose(candidate, reflective_dataset, components_to_update)
+        if self._started[key].exception() is not None:
+            return self._started.pop(key).result()  # raises; GEPA's second request is a new attempt
+        return self._started[key].result()
+
+
+class _ConcurrentBuiltIn(_ConcurrentProposer, _BuiltIn):
+    """The wrapper for DSPy's own proposer, which DSPy recognizes by its type and gives unconverted values."""
+
+
+def _identity(candidate: Texts, records: Records, names: Sequence[str]) -> Hashable:
+    """Identify a reflection by its objects. An event has copies of the records, but shares their values."""
+    values = (value for name in names for record in records.get(name, ()) for value in record.values())
+    return id(candidate), *names, *map(id, values)
