@@ -51,6 +51,7 @@ from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import NAME
 from meshnode.evaluation.wind_down import on_wind_down
 from meshnode.mesh import Mesh
+from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT
 from meshnode.recovery import Reason
@@ -144,6 +145,8 @@ class Evaluation:
         on_row: Callable[[Row], None] | None = None,
         run: Journal | None = None,
     ) -> None:
+        state, model = split_model(settings.state)
+        settings = replace_in(settings, state=state, model=settings.model or model or None)
         self._mesh = mesh
         self._program = program
         self._examples = examples

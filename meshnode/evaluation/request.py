@@ -25,7 +25,7 @@ from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.evaluation.store.runs import NAME, Runs
 from meshnode.mesh import Mesh
-from meshnode.programs.state_validation import check_values
+from meshnode.programs.state_validation import check_values, split_model
 
 KIND = "evaluation"
 METRICS = "metrics"  # the setting that lists the metrics, if there are several
@@ -113,10 +113,6 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
         check_values(state, pins.described())
     if request.same_app:
         require_single_version(mesh.members(), program)
-    if request.model is not None and is_new:
-        await require_model(mesh, request.model)
-    if pins and request.budget_usd is not None and request.model is None and not request.predictions:
-        await warn_of_budget_gaps(mesh, program, request.tags)
     details: dict[str, Any] = {NAME: request.name, "limit": request.limit}
     details["cache"] = None if request.cache else False
     if pins and is_new and request.pin_variables:
@@ -124,6 +120,11 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
     if pins and is_new and state is None and not request.predictions:
         promotion = await pins.promotion(program)
         state, details[PROMOTION] = promotion.state, promotion.version or None
+    model = request.model or split_model(state)[1]
+    if model and is_new:
+        await require_model(mesh, model)
+    if pins and request.budget_usd is not None and not model and not request.predictions:
+        await warn_of_budget_gaps(mesh, program, request.tags)
     identity = run_settings(request.metric, state) | ({} if request.model is None else {"model": request.model})
     return PreparedRun(KIND, program, identity, details, state)
 

@@ -60,8 +60,7 @@ def _prepare(
     """Apply the evaluation's options, and return the model and arguments to use for the request."""
     _was_truncated.set(False)
     if observer.model and lm.model != PREFIX + observer.model:
-        sampling = {name: value for name, value in lm.kwargs.items() if name in SAMPLING}
-        lm = _mesh_model(observer.model).copy(cache=lm.cache, **sampling)
+        lm = redirected(lm, observer.model)
         args = tuple(readdressed(one, lm.model) for one in args)
         options = {name: readdressed(one, lm.model) for name, one in options.items()}
     if not observer.cache:
@@ -71,6 +70,14 @@ def _prepare(
     requested = {name: value for name in SAMPLING if (value := getattr(config, name, None)) not in (None, ())}
     observer.add_request(_name_of(lm), {**lm.kwargs, **options, **requested})
     return lm, args, options
+
+
+def redirected(lm: Any, model: str) -> Any:
+    """Return a `dspy.LM` for a mesh model, with the cache and sampling settings of `lm`, which may be None."""
+    if lm is None:
+        return _mesh_model(model).copy()
+    sampling = {name: value for name, value in lm.kwargs.items() if name in SAMPLING}
+    return _mesh_model(model).copy(cache=lm.cache, **sampling)
 
 
 def _record(observer: TaskObserver, lm: Any, response: Any) -> Any:

@@ -21,6 +21,7 @@ from consensus.machines.promotions import MAX_LABEL, MAX_STATE_BYTES, Command, H
 from meshnode.core.audit import audit, current_actor
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, RemoteError, TooLarge
+from meshnode.evaluation.pinning import require_model
 from meshnode.evaluation.promoted_state import BARRIER_S, EMPTY, digest_of, starting_promotion
 from meshnode.evaluation.single_call import ProgramResponse, call_program
 from meshnode.evaluation.state_loading import state_as_object
@@ -29,6 +30,7 @@ from meshnode.optimisation.demos import Selection
 from meshnode.optimisation.results import OptimisationResult
 from meshnode.optimisation.state_precheck import require_loadable
 from meshnode.programs.app import App
+from meshnode.programs.state_validation import split_model
 from meshnode.recovery import Reason
 
 
@@ -89,7 +91,10 @@ class Programs:
         compressed = await asyncio.to_thread(zlib.compress, data)
         if len(compressed) > MAX_STATE_BYTES:
             raise TooLarge(f"a promoted state has at most {MAX_STATE_BYTES >> 10} KiB when compressed; use fewer demos")
-        await require_loadable(self._mesh, program, None if data == EMPTY else data)
+        own, model = split_model(None if data == EMPTY else data)
+        if model:
+            await require_model(self._mesh, model)
+        await require_loadable(self._mesh, program, own)
         command = Promote(program, compressed, digest_of(data), source[-MAX_LABEL:], _author(), time.time())
         return await self._commit("program.promote", command)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.text.json_text import from_json
+from meshnode.core.text.json_text import from_json, to_json
 from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import AppError, InvalidInput
 from meshnode.state.variable_declarations import Variable, declared_as
@@ -17,6 +17,24 @@ from meshnode.state.variable_declarations import Variable, declared_as
 #: Coordinators of earlier releases recognize a program that accepts no state by this text.
 TAKES_NONE = "it was sent a state but takes none"
 _RESERVED_KEYS = ("variables", "instructions", "demos")
+#: The key of the mesh model that gets the program's chat requests. Programs may use "model" for their own purposes.
+MODEL = "mesh_model"
+
+
+def split_model(state: bytes | None) -> tuple[bytes | None, str]:
+    """Return the part of a state that its program sees, and the model that it names or "". Raises InvalidInput."""
+    if state is None or MODEL.encode() not in state:
+        return state, ""
+    try:
+        values: dict[str, Any] = from_json(state, dict[str, Any])
+    except UNDECODABLE:  # reported when the state is applied
+        return state, ""
+    if MODEL not in values:
+        return state, ""
+    model = values.pop(MODEL)
+    if not isinstance(model, str) or not model:
+        raise InvalidInput(f"the state's {MODEL} must be the name of a mesh model")
+    return to_json(values) if values else None, model
 
 
 def variables_of(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]) -> dict[str, Any]:

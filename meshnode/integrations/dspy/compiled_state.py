@@ -11,7 +11,9 @@ from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, state
 from meshnode.integrations.dspy.codec import NotSerializable
-from meshnode.integrations.dspy.structure import classes_of
+from meshnode.integrations.dspy.structure import classes_of, named_predictors
+from meshnode.integrations.dspy_requests import redirected
+from meshnode.programs.state_validation import split_model
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -30,13 +32,17 @@ def apply_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
     Raises InvalidInput, or AppError if it belongs to another program.
     """
     classes = classes_of(module)
-    rest, shown, _ = demos.take(data)
+    own, model = split_model(data)
+    rest, shown, _ = demos.take(own or b"{}")
     try:
         state.apply(rest, module, classes, models)
     except NotSerializable as error:
         raise InvalidInput(f"cannot apply the state: {error} is not available here") from None
     if shown is not None:
         demos.show(module, shown, classes)
+    if model:
+        for predictor in named_predictors(module).values():
+            predictor.lm = redirected(predictor.lm or next(iter(models), None), model)
     found: dict[str, Any] = from_json(rest)
     if variables := found.get("variables"):
         log.warning(

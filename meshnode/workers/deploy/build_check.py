@@ -10,6 +10,7 @@ from meshnode.mesh import Member, Mesh
 from meshnode.optimisation.state_precheck import NO_INPUTS, was_built
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group, leaves
+from meshnode.programs.state_validation import split_model
 from meshnode.workers.hosts import Host
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.protocol import Task
@@ -29,7 +30,7 @@ async def check_builds(mesh: Mesh, app: App, host: Host) -> None:
             await _build(pool, program, None, "if it cannot run on this host, push with --skip-build")
             if (promoted := await starting_promotion(mesh, program)).state is not None:
                 advice = f"this is its promoted version {promoted.version}: roll that back, or push with --skip-build"
-                await _build(pool, program, promoted.state, advice)
+                await _build(pool, program, split_model(promoted.state)[0], advice)
 
 
 def _role_programs(group: Group, me: Member) -> Iterator[str]:
