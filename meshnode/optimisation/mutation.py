@@ -6,11 +6,27 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from meshnode.optimisation.search_space import Domain, OneOf, Space, State, digest
+from meshnode.optimisation.search_space import Candidate, Domain, OneOf, Space, State, digest
+from meshnode.programs.state_validation import MODEL
+
+FULL_SETS = 0.75  # the share of drawn sets that are full; smaller ones help if long prompts confuse a model or overflow
+
+
+def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
+    """Return the candidates that cost no search: a full set of diverse demos for each model, and then each bare model.
+
+    Every built-in strategy proposes these first, so that none loses to them.
+    """
+    bases = [{**space.base, MODEL: model} for model in space.models] or [dict(space.base)]
+    candidates = []
+    if space.groups is not None:
+        demos = space.groups.typical(space.shown, rng)
+        candidates = [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
+    return candidates + [Candidate(base, note="base on another model") for base in bases if base != space.base]
 
 
 def draw(space: Space, rng: random.Random) -> dict[str, Any]:
-    """Sample a state uniformly: demos, instructions and variables."""
+    """Sample a state: demos, instructions, variables and model."""
     state = dict(space.base)
     for axis in space.axes:
         state[axis] = _draw_axis(axis, space, rng)
@@ -18,7 +34,7 @@ def draw(space: Space, rng: random.Random) -> dict[str, Any]:
 
 
 def mutate(state: State, space: Space, rng: random.Random) -> dict[str, Any]:
-    """Make one change: add, drop or replace a demo, switch instructions, or resample a variable."""
+    """Make one change: change some demos, switch instructions or model, or resample a variable."""
     changed = dict(state)
     axis = rng.choice(space.axes)
     if axis == "demos":
@@ -26,6 +42,8 @@ def mutate(state: State, space: Space, rng: random.Random) -> dict[str, Any]:
     elif axis == "instructions":
         others = [text for text in space.instructions if text != state.get("instructions")]
         changed["instructions"] = rng.choice(others or list(space.instructions))
+    elif axis == MODEL:
+        changed[MODEL] = rng.choice([model for model in space.models if model != state.get(MODEL)])
     else:
         name = rng.choice(sorted(space.variables))
         changed["variables"] = {**state.get("variables", {}), name: draw_value(space.variables[name], rng)}
@@ -40,11 +58,15 @@ def cross(first: State, second: State, space: Space, rng: random.Random) -> dict
             both = _distinct([*first.get("demos", ()), *second.get("demos", ())])
             sizes = sorted((len(first.get("demos", ())), len(second.get("demos", ()))))
             size = min(rng.randint(*sizes), len(both), space.max_demos)
-            child["demos"] = rng.sample(both, size)
-        elif axis == "instructions":
+            if space.groups is None:
+                child["demos"] = rng.sample(both, size)
+            else:
+                size = min(rng.choice(sizes), space.shown)
+                child["demos"] = space.groups.fill(rng.sample(both, len(both)), size, rng)
+        elif axis in ("instructions", MODEL):
             parent = rng.choice((first, second))
-            if "instructions" in parent:
-                child["instructions"] = parent["instructions"]
+            if axis in parent:
+                child[axis] = parent[axis]
         else:
             variables: dict[str, Any] = {}
             for name in sorted(space.variables):
@@ -67,14 +89,29 @@ def draw_value(domain: Domain, rng: random.Random) -> Any:
 
 def _draw_axis(axis: str, space: Space, rng: random.Random) -> Any:
     if axis == "demos":
-        return [dict(demo) for demo in rng.sample(list(space.demos), rng.randint(1, space.shown))]
+        if space.groups is None:
+            return [dict(demo) for demo in rng.sample(list(space.demos), rng.randint(1, space.shown))]
+        return space.groups.fill((), _draw_size(space, rng), rng)
+    if axis == MODEL:
+        return rng.choice(space.models)
     if axis == "instructions":
         return rng.choice(space.instructions)
     variables = {name: draw_value(space.variables[name], rng) for name in sorted(space.variables)}
     return {**space.base.get("variables", {}), **variables}
 
 
+def _draw_size(space: Space, rng: random.Random) -> int:
+    """Return the size of a set of demos. With a target, smaller sets matter as much, because they cost less."""
+    if space.target is None and rng.random() < FULL_SETS:
+        return space.shown
+    return max(1, space.shown // rng.choice((2, 4) if space.target is None else (1, 2, 4, 8)))
+
+
 def _change_demos(demos: Sequence[Mapping[str, Any]], space: Space, rng: random.Random) -> list[dict[str, Any]]:
+    if space.groups is not None:  # replace a quarter: the effect of one demo would be lost in the noise
+        left_out = set(rng.sample(range(len(demos)), (len(demos) + 3) // 4))
+        staying = [demo for index, demo in enumerate(demos) if index not in left_out]
+        return space.groups.fill(staying, _draw_size(space, rng), rng)
     kept = [dict(demo) for demo in demos]
     there = {digest(demo) for demo in kept}
     others = [demo for demo in space.demos if digest(demo) not in there]

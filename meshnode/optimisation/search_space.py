@@ -5,14 +5,19 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
 from meshnode.core.text.parse_values import json_or_text, parse_typed_list
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
+from meshnode.programs.state_validation import MODEL
 from meshnode.state.variable_declarations import declared_as
+
+if TYPE_CHECKING:
+    from meshnode.optimisation.demo_groups import DemoGroups
 
 #: A program's state in JSON's own types; see `meshnode.programs.app`. Never changed in place.
 State: TypeAlias = Mapping[str, Any]
@@ -44,6 +49,8 @@ class Space:
     `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
     examples: the scoring set. version: 1 for a run that a release without racing started. Resuming replays the
     strategy, so it must propose what it did then.
+    groups: draws diverse sets of demos; without it, they are drawn uniformly. models: the mesh models to choose among.
+    target: if set, the cheapest state with this score is best.
     """
 
     base: State = field(default_factory=dict)
@@ -53,6 +60,9 @@ class Space:
     variables: Mapping[str, Domain] = field(default_factory=dict)
     examples: Sequence[Mapping[str, Any]] = ()
     version: int = SEARCH_VERSION
+    groups: DemoGroups | None = None
+    models: Sequence[str] = ()
+    target: float | None = None
 
     @property
     def shown(self) -> int:
@@ -63,7 +73,12 @@ class Space:
     def axes(self) -> tuple[str, ...]:
         """The parts of a state that can vary."""
         some = {"demos": self.shown > 0, "instructions": len(self.instructions) > 0, "variables": bool(self.variables)}
-        return tuple(name for name, varies in some.items() if varies)
+        return tuple(name for name, varies in (some | {MODEL: len(self.models) > 1}).items() if varies)
+
+    @property
+    def compares_cost(self) -> bool:
+        """Whether candidates are compared by cost as well as by score."""
+        return self.target is not None or len(self.models) > 1
 
 
 class Candidate(msgspec.Struct, frozen=True):
@@ -88,6 +103,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     failures: the number of failed examples by cause.
     scores: by index into `Space.examples`. feedback: the metric's feedback or the error, for the worst examples.
     cost_usd: the model cost of its examples. spent_usd: that of the whole run when it ended. None if unknown.
+    meets_target: it was not dropped, and reached `Space.target`.
     """
 
     number: int
@@ -103,6 +119,23 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     feedback: dict[int, str] = {}
     cost_usd: float | None = None
     spent_usd: float | None = None
+    meets_target: bool = False
+
+    @property
+    def mean(self) -> float:
+        """The score on the examples that it saw, which is not capped."""
+        return round(100 * fmean(self.scores.values()), 2) if self.scores else self.score
+
+    @property
+    def usd_per_1000(self) -> float | None:
+        """The model cost of 1,000 program runs; None if unknown."""
+        succeeded = self.examples - self.failed
+        return None if self.cost_usd is None or not succeeded else 1000 * self.cost_usd / succeeded
+
+    @property
+    def rank(self) -> tuple[bool, float]:
+        """A sort key: trials that meet the target come first, by cost, and then the others, by score."""
+        return not self.meets_target, (self.usd_per_1000 or 0.0) if self.meets_target else -self.score
 
     @property
     def is_scored(self) -> bool:
@@ -116,10 +149,10 @@ def digest(state: State) -> str:
 
 
 def best_of(trials: Sequence[Trial]) -> Trial:
-    """Return the highest-scoring trial that was not dropped. Ties go to the fewest demos, then the earliest."""
+    """Return the best trial by `rank` that was not dropped. Ties go to the fewest demos, then the earliest."""
     return min(
         (trial for trial in trials if trial.is_scored and not trial.dropped),
-        key=lambda trial: (-trial.score, len(trial.candidate.state.get("demos", ())), trial.number),
+        key=lambda trial: (trial.rank, len(trial.candidate.state.get("demos", ())), trial.number),
     )
 
 

@@ -1,9 +1,11 @@
 """Search strategies: each proposes candidates and learns from their scores. Deterministic given the RNG.
 
-random     samples states uniformly; the baseline
+random     samples independent states
 bootstrap  runs the program on labelled examples and uses its correct runs as demos (Khattab et al. 2023)
 beam       keeps the best `width` states and tries `branches` mutations of each
 genetic    tournament selection, crossover, mutation and elitism (Holland 1975)
+
+All begin with `mutation.starting_candidates`.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from typing import Any, Protocol
 
 from meshnode.optimisation import mutation as variation
 from meshnode.optimisation.search_space import Candidate, Space, Trial
+from meshnode.programs.state_validation import MODEL
 
 BATCH = 32  # independent candidates to propose at once; workers idle at the end of each batch
 
@@ -32,14 +35,16 @@ class Strategy(Protocol):
 
 
 class RandomSearch:
-    """Samples `batch` states at a time, uniformly."""
+    """Samples `batch` states at a time."""
 
     def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH) -> None:
         self._space, self._rng, self._batch = space, rng, batch
+        self._starting = variation.starting_candidates(space, rng)
 
     def propose(self) -> Sequence[Candidate]:
         """Sample another batch."""
-        return [Candidate(variation.draw(self._space, self._rng), note="drawn") for _ in range(self._batch)]
+        starting, self._starting = self._starting, []
+        return _filled_up(starting, self._batch, self._space, self._rng)
 
     def learn(self, trials: Sequence[Trial]) -> None:
         """Do nothing: samples are independent."""
@@ -49,34 +54,48 @@ class Bootstrap:
     """Collects demos from successful runs, then tries subsets of them.
 
     A teacher (the base with some labelled demos) runs on up to `collect` other examples. Its correct predictions become
-    demos, reasoning included. If there are none, the labelled examples are used.
+    demos, reasoning included. If they are too few or too alike for a full set, labelled examples complete it.
     """
 
     def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH, collect: int = 100) -> None:
         self._space, self._rng, self._batch, self._collect = space, rng, batch, collect
         self._is_taught = space.shown == 0
+        self._starting = variation.starting_candidates(space, rng)
+        self._scored: list[Trial] = []  # before the teacher, if there are several models
 
     def propose(self) -> Sequence[Candidate]:
-        """Propose the teacher first, then subsets of its demos."""
+        """Propose the starting candidates, then the teacher, then subsets of its demos."""
+        if self._starting:
+            starting, self._starting = self._starting, []
+            return starting
         if not self._is_taught:
             return [self._teacher()]
         return [Candidate(variation.draw(self._space, self._rng), note="bootstrapped") for _ in range(self._batch)]
 
     def learn(self, trials: Sequence[Trial]) -> None:
         """Adopt the demos that the teacher collected."""
+        space = self._space
+        if len(space.models) > 1 and not self._is_taught:
+            self._scored += [trial for trial in trials if trial.is_scored]
         for trial in trials:
             if not trial.is_scored:
                 self._is_taught = True
-                if trial.demos:
-                    self._space = replace(self._space, demos=trial.demos)
+                if trial.demos and space.groups is not None:
+                    solved = {_source_of(demo, trial.candidate.collect, space): demo for demo in trial.demos}
+                    self._space = replace(space, groups=space.groups.preferring(solved, space.shown))
+                elif trial.demos:
+                    self._space = replace(space, demos=trial.demos)
 
     def _teacher(self) -> Candidate:
         # Keep the teacher's demos and inputs disjoint, or it would copy the answers.
-        indices = self._rng.sample(range(len(self._space.demos)), len(self._space.demos))
-        shown = min(self._space.shown, len(indices) // 2)
-        inputs = indices[shown : shown + self._collect]
-        state = {**self._space.base, "demos": [dict(self._space.demos[index]) for index in indices[:shown]]}
-        return Candidate(state, note="teacher", collect=tuple(inputs))
+        space = self._space
+        count = len(space.demos)
+        indices = self._rng.sample(range(count), count) if space.groups is None else space.groups.by_rank()
+        shown = min(space.shown, len(indices) // 2)
+        state = {**space.base, "demos": [dict(space.demos[index]) for index in indices[:shown]]}
+        if self._scored:  # the strongest model teaches the others
+            state[MODEL] = max(self._scored, key=lambda trial: trial.mean).candidate.state[MODEL]
+        return Candidate(state, note="teacher", collect=tuple(indices[shown : shown + self._collect]))
 
 
 class Beam:
@@ -91,8 +110,8 @@ class Beam:
         """Propose mutations of the beam, or random states on the first call."""
         if not self._is_drawn:
             self._is_drawn = True
-            count = self._width * self._branches
-            return [Candidate(variation.draw(self._space, self._rng), note="drawn") for _ in range(count)]
+            starting = variation.starting_candidates(self._space, self._rng)
+            return _filled_up(starting, self._width * self._branches, self._space, self._rng)
         return [
             Candidate(
                 variation.mutate(parent.candidate.state, self._space, self._rng),
@@ -128,7 +147,8 @@ class Genetic:
     def propose(self) -> Sequence[Candidate]:
         """Sample the first generation and breed later ones."""
         if len(self._population) < 2:
-            return [Candidate(variation.draw(self._space, self._rng), note="drawn") for _ in range(self._size - 1)]
+            starting = variation.starting_candidates(self._space, self._rng)
+            return _filled_up(starting, self._size - 1, self._space, self._rng)
         return [self._child() for _ in range(self._size - self._elite)]
 
     def learn(self, trials: Sequence[Trial]) -> None:
@@ -152,4 +172,15 @@ class Genetic:
 
 
 def _fittest(trials: Sequence[Trial]) -> list[Trial]:
-    return sorted((trial for trial in trials if trial.is_scored), key=lambda trial: (-trial.score, trial.number))
+    return sorted((trial for trial in trials if trial.is_scored), key=lambda trial: (trial.rank, trial.number))
+
+
+def _filled_up(starting: Sequence[Candidate], count: int, space: Space, rng: random.Random) -> list[Candidate]:
+    return [*starting, *(Candidate(variation.draw(space, rng), note="drawn") for _ in range(count - len(starting)))]
+
+
+def _source_of(demo: Mapping[str, Any], indices: Sequence[int], space: Space) -> int:
+    """Return the index of the example that a teacher's demo was made from: the one that it shares most text with."""
+    return max(
+        indices, key=lambda i: sum(len(str(one)) for name, one in space.demos[i].items() if demo.get(name) == one)
+    )

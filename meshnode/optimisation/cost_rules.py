@@ -1,0 +1,71 @@
+"""Racing rules that weigh cost as well as score; see `meshnode.evaluation.racing`. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from statistics import fmean
+from typing import Any
+
+from meshnode.evaluation.racing import Entrant, Step, drop_trailing, next_batch_end
+
+FIRST_BATCH = 8  # enough to sort the entrants by cost
+MIN_TO_CONFIRM = 32
+Z_CONFIRM, Z_RULE_OUT = 2.8, 1.8  # missing the target is worse than missing the cheapest entrant
+SIMILAR_COST = 1.25  # costs within this factor count as equal
+
+
+def cheapest_on_target(entrants: Mapping[Any, Entrant], size: int, *, target: float) -> Step:
+    """Advance the cheapest entrant that may reach a mean score of `target`, until it is confirmed or ruled out.
+
+    If all are ruled out, race them for the best score. The margins are a heuristic, like those of `drop_trailing`.
+    """
+    if unseen := [key for key, one in entrants.items() if not one.scores]:
+        return Step(dict.fromkeys(unseen, FIRST_BATCH))
+    for key in sorted(entrants, key=lambda key: _cost(entrants[key])):
+        scores = entrants[key].scores
+        mean, count = fmean(scores), len(scores)
+        if 0 < target < 1 and 0 <= min(scores) <= max(scores) <= 1:
+            variance = target * (1 - target)  # the largest possible at the target
+        else:
+            variance = fmean((score - mean) ** 2 for score in scores) + 1 / count
+        error, excess = math.sqrt(variance / count * (1 - count / size)), round(mean - target, 9)
+        if excess >= Z_CONFIRM * error and count >= min(MIN_TO_CONFIRM, size):
+            return Step({}, [other for other in entrants if other != key])
+        if excess >= -Z_RULE_OUT * error:
+            return Step({key: next_batch_end(count, size)})
+    return _best_score(entrants, size)
+
+
+def drop_dominated(entrants: Mapping[Any, Entrant], size: int) -> Step:
+    """Drop only the entrants that trail one that costs no more, so that the best at each cost sees every example."""
+    costs = {key: _cost(one) for key, one in entrants.items()}
+
+    def is_dominated(key: Any) -> bool:
+        rivals = {other: one for other, one in entrants.items() if costs[other] <= SIMILAR_COST * costs[key]}
+        return key in drop_trailing(rivals, size).dropped
+
+    dropped = [key for key in entrants if is_dominated(key)]
+    end = next_batch_end(min(len(one.scores) for one in entrants.values()), size)
+    return Step({key: end for key in entrants if key not in dropped}, dropped)
+
+
+def _best_score(entrants: Mapping[Any, Entrant], size: int) -> Step:
+    """Apply `drop_trailing` to entrants that have seen different numbers of examples. The trailing ones only wait."""
+    remaining, seen = dict(entrants), min(len(one.scores) for one in entrants.values())
+    while True:
+        step = drop_trailing(
+            {key: Entrant(one.scores[:seen], one.costs[:seen]) for key, one in remaining.items()}, size
+        )
+        remaining = {key: remaining[key] for key in step.wanted}
+        if any(end > len(remaining[key].scores) for key, end in step.wanted.items()):
+            return Step(step.wanted)
+        if seen == size:
+            return Step({}, [key for key in entrants if key not in remaining])
+        seen = min(step.wanted.values())
+
+
+def _cost(entrant: Entrant) -> float:
+    """Return the mean cost of an example, or 0 if it is unknown."""
+    known = [cost for cost in entrant.costs if cost is not None]
+    return fmean(known) if known else 0.0

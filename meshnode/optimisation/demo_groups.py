@@ -1,0 +1,142 @@
+"""Groups labelled examples so that one demo from each group makes a diverse set. Calls no model.
+
+Examples are grouped by label if they have one. While there are fewer groups than demos to show, the largest is split
+by its words (bisecting k-means over TF-IDF vectors). Weights are integers, so every node finds the same groups.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+from typing import Any, TypeAlias
+
+import msgspec
+
+Example: TypeAlias = Mapping[str, Any]
+_Vector: TypeAlias = Mapping[str, int]
+
+MAX_EXAMPLES = 4000  # of a larger data set, only a sample is grouped
+MAX_CHARS = 1000  # of each field
+MAX_LABEL_CHARS = 100
+SPLIT_ROUNDS = 4
+_key = msgspec.json.Encoder(order="deterministic").encode
+_UNIT = 10_000  # the length of a vector
+_WORD = re.compile(r"[\u3040-\u9fff]|\w+")  # Chinese and Japanese have no spaces, so each character counts
+
+
+class DemoGroups:
+    """Draws diverse sets from `demos`. groups: indices into it; the largest group and its most typical demo first."""
+
+    def __init__(self, demos: Sequence[Example], groups: Sequence[Sequence[int]]) -> None:
+        self.demos = demos
+        self.groups = groups
+        self._group_of = {_key(demos[index]): number for number, group in enumerate(groups) for index in group}
+
+    def typical(self, count: int, rng: random.Random) -> list[dict[str, Any]]:
+        """Return the most typical demo of each of the largest groups, in random order."""
+        chosen = [dict(self.demos[group[0]]) for group in self.groups[:count]]
+        return rng.sample(chosen, len(chosen))
+
+    def fill(self, given: Sequence[Example], count: int, rng: random.Random) -> list[dict[str, Any]]:
+        """Return `count` demos of different groups: the given ones first, then draws that favour typical ones."""
+        chosen: dict[int | bytes, Example] = {}
+        for demo in given:
+            key = _key(demo)
+            chosen.setdefault(self._group_of.get(key, key), demo)  # the base's own demos may be in no group
+        # A weighted sample without replacement (Efraimidis and Spirakis 2006).
+        for number, group in sorted(enumerate(self.groups), key=lambda one: -(rng.random() ** (1 / len(one[1])))):
+            if len(chosen) >= count:
+                break
+            rank = 0
+            while rng.random() < 0.5:
+                rank += 1
+            chosen.setdefault(number, self.demos[group[rank % len(group)]])
+        return [dict(demo) for demo in chosen.values()][:count]
+
+    def by_rank(self) -> list[int]:
+        """Return all indices: the first of each group, then the second, and so on."""
+        return [index for rank in zip_longest(*self.groups) for index in rank if index is not None]
+
+    def preferring(self, better: Mapping[int, Example], count: int) -> DemoGroups:
+        """Return groups of these replacements, by index. Other groups stay only as far as `count` demos need them."""
+        replaced = [kept for group in self.groups if (kept := [index for index in group if index in better])]
+        others = [group for group in self.groups if better.keys().isdisjoint(group)]
+        demos = [better.get(index, demo) for index, demo in enumerate(self.demos)]
+        return DemoGroups(demos, [*replaced, *others[: max(0, count - len(replaced))]])
+
+
+def group_demos(examples: Sequence[Example], count: int) -> DemoGroups:
+    """Divide the distinct examples into at least `count` groups, or one for each if there are fewer. Blocks."""
+    rng = random.Random(0)
+    sample = rng.sample(range(len(examples)), min(len(examples), max(MAX_EXAMPLES, count)))
+    indices = sorted({_key(examples[index]): index for index in sample}.values())
+    label = label_field([examples[index] for index in indices])
+    vectors = _vectors({index: _words(examples[index], label) for index in indices})
+    by_label = defaultdict(list)
+    for index in indices:
+        by_label["" if label is None else str(examples[index][label])].append(index)
+    groups = sorted(by_label.values(), key=len)
+    while len(groups) < min(count, len(indices)):
+        groups = sorted([*groups[:-1], *_split(groups[-1], vectors, rng)], key=len)
+    return DemoGroups(examples, [_typical_first(group, vectors) for group in reversed(groups)])
+
+
+def label_field(examples: Sequence[Example]) -> str | None:
+    """Return the field that divides the examples into classes: one whose values are short and repeat.
+
+    Of several, it is one with a usual name, or else the one with the most classes.
+    """
+    classes = {}
+    for name in examples[0] if examples else ():
+        if all(name in example for example in examples):
+            values = {str(example[name]) for example in examples}
+            if 1 < len(values) <= 0.75 * len(examples) and max(map(len, values)) <= MAX_LABEL_CHARS:
+                classes[name] = len(values)
+    return min(classes, key=lambda name: (name not in ("answer", "label"), -classes[name], str(name)), default=None)
+
+
+def _words(example: Example, label: str | None) -> set[str]:
+    texts = (value for name, value in example.items() if name != label and isinstance(value, str | list | dict))
+    return {word for text in texts for word in _WORD.findall(str(text)[:MAX_CHARS].lower())}
+
+
+def _vectors(words: Mapping[int, set[str]]) -> dict[int, _Vector]:
+    frequency = Counter(word for found in words.values() for word in found)
+    idf = {word: round(100 * math.log((1 + len(words)) / seen)) + 1 for word, seen in frequency.items()}
+    vectors: dict[int, _Vector] = {}
+    for index, found in words.items():
+        length = math.isqrt(sum(idf[word] ** 2 for word in found))
+        vectors[index] = {word: _UNIT * idf[word] // length for word in found}
+    return vectors
+
+
+def _sum(group: Sequence[int], vectors: Mapping[int, _Vector]) -> _Vector:
+    total: Counter[str] = Counter()
+    for index in group:
+        total.update(vectors[index])
+    return total
+
+
+def _dot(vector: _Vector, other: _Vector) -> int:
+    return sum(weight * other.get(word, 0) for word, weight in vector.items())
+
+
+def _split(group: list[int], vectors: Mapping[int, _Vector], rng: random.Random) -> list[list[int]]:
+    """Halve a group by 2-means. Equal halves keep an outlier from getting a demo of its own."""
+    order, half = rng.sample(group, len(group)), len(group) // 2
+    first = vectors[order[0]]
+    second = min((vectors[index] for index in order), key=lambda other: _dot(first, other))
+    for _ in range(SPLIT_ROUNDS):
+        order = [index for _, index in sorted((_dot(vectors[i], second) - _dot(vectors[i], first), i) for i in order)]
+        first, second = _sum(order[:half], vectors), _sum(order[half:], vectors)
+    return [order[:half], order[half:]]
+
+
+def _typical_first(group: Sequence[int], vectors: Mapping[int, _Vector]) -> list[int]:
+    """Sort a group by each example's similarity to the others."""
+    total = _sum(group, vectors)
+    return sorted(group, key=lambda i: (_dot(vectors[i], vectors[i]) - _dot(vectors[i], total), i))
