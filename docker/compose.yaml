@@ -3,7 +3,8 @@
 #   docker/up 4                     build the image, make the secrets, start the founder and four joiners
 #   docker/down                     remove the containers and their data
 #
-# Both scripts wrap `docker compose` (or docker-compose 1.28 and later), which you can also use directly.
+# Both scripts wrap `docker compose` (or docker-compose 1.28 and later), which you can also use directly. Scale down
+# with docker/up: a container that is only stopped keeps its vote.
 
 x-node: &node
   image: ${MESHNODE_IMAGE:-meshnode}

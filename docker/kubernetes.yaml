@@ -5,6 +5,12 @@
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshnode-0 -- meshnode members
 #
+# A pod keeps its vote when it is restarted, evicted or deleted. To scale down, remove one pod at a time and retire it:
+#
+#   kubectl scale statefulset meshnode --replicas=4 && kubectl wait --for=delete pod/meshnode-4 --timeout=180s
+#   kubectl exec meshnode-0 -- meshnode raft remove meshnode-4    # unless `meshnode status` shows no voter down
+#   kubectl delete pvc data-meshnode-4
+#
 # Use the image from docker/Dockerfile, or derive one that adds your app and sets MESHNODE_APP=app:app.
 apiVersion: v1
 kind: Service

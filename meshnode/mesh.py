@@ -36,6 +36,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
     accepts_apps: whether it runs code that members send; None for a release without jobs.
     default_cache: it holds a shard of the response cache without having been given a size.
+    retiring: it was told to leave the mesh for good, as opposed to being stopped.
     """
 
     name: str
@@ -61,6 +62,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     outbound_only: bool = False
     accepts_apps: bool | None = None
     default_cache: bool = False
+    retiring: bool = False
 
 
 class MemberChange(msgspec.Struct, frozen=True):

@@ -15,6 +15,8 @@ from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 if TYPE_CHECKING:
     from meshnode.core.host.node_registry import LocalNode
 
+_RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and another node with a data directory"
+
 
 @click.command(cls=DashValueCommand)
 @click.argument("method")
@@ -45,9 +47,10 @@ def call(method: str, args: str, to: str | None, timeout_s: float | None, node: 
 @node_option
 @json_option
 def leave(node: str | None, as_json: bool) -> None:
-    """Make a node leave the mesh and stop.
+    """Retire a node from the mesh and stop it.
 
-    The node finishes its tasks first.
+    The node gives up its vote and finishes its tasks. The command reports how many failures the remaining voters
+    tolerate. For a restart or maintenance, send SIGTERM instead: a server then keeps its vote.
     """
     from meshnode.core.host.node_registry import find, process_start
 
@@ -56,6 +59,11 @@ def leave(node: str | None, as_json: bool) -> None:
     settings = get(found, "/config")["values"]
     limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
     leaving = post(found, "/leave")
+    remaining = {key: leaving[key] for key in ("durability", "failure_tolerance", "voters_down") if key in leaving}
+    if leaving.get("durability") and not as_json:  # print now: in a container, this command ends with the node
+        print_status(f"without {leaving['leaving']}, {leaving['durability']}")
+        if leaving["failure_tolerance"] < 0:
+            print_status(f"to resume writes, start {', '.join(leaving['voters_down'])} again; {_RETIRE_ADVICE}")
     # Wait for a local node to exit, so that the next command can reuse its ports and data directory.
     deadline = time.monotonic() + limit_s
     while found.pid and started and process_start(found.pid) == started:
@@ -63,7 +71,7 @@ def leave(node: str | None, as_json: bool) -> None:
             raise MeshTimeout(f"{leaving['leaving']} (pid {found.pid}) has not left after {limit_s:g} s; see its log")
         time.sleep(0.02)
     if as_json:
-        print_json({"left": leaving["leaving"]})
+        print_json({"left": leaving["leaving"], **remaining})
     else:
         print_status(f"{leaving['leaving']} has left")
 

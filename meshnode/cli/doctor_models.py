@@ -45,9 +45,9 @@ def check_models(nodes: Iterable[LocalNode]) -> Iterator[DoctorCheck]:
 
 
 def _consensus_problem(node: LocalNode) -> str | None:
-    """Return the current consensus problem, or None."""
+    """Return why the node has no leader, or None if it has one."""
     consensus = get(node, "/health")["components"].get("consensus", {})
-    if consensus.get("status", "ok") == "ok":
+    if consensus.get("status", "ok") == "ok" or consensus.get("leader"):
         return None
     return str(consensus.get("problem") or "no leader at the moment")
 

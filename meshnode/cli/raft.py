@@ -55,15 +55,19 @@ def add(target: str, node: str | None, as_json: bool) -> None:
 @node_option
 @json_option
 def remove(target: str, node: str | None, as_json: bool) -> None:
-    """Remove a dead NODE without waiting for its replacement."""
-    _change(
-        "remove", target, node, as_json, lambda after: f"{target} was removed; {len(after['voters'])} voters remain"
-    )
+    """Retire NODE, which is stopped or dead, without waiting for its replacement."""
+    _change("remove", target, node, as_json, lambda after: _describe_removal(target, after))
 
 
 def _change(op: str, target: str, node: str | None, as_json: bool, done: Callable[[Any], str]) -> None:
     after = post(node, "/raft", {"op": op, "node": target})
     print_json(after) if as_json else print_status(done(after))
+
+
+def _describe_removal(target: str, after: dict[str, Any]) -> str:
+    """Describe the remaining voters. Earlier releases do not report their durability."""
+    parts = (f"{target} was removed", f"{len(after['voters'])} voters remain", after.get("durability"))
+    return "; ".join(filter(None, parts))
 
 
 def _describe_role(target: str, after: dict[str, Any]) -> str:

@@ -119,7 +119,7 @@ async def _run(node: Node, *stops: asyncio.Event) -> None:
         _reload_on_hangup(node)
         tune_for_serving()
         await _first_of(*(stop.wait() for stop in stops), node.wait_left(), file_descriptors.watch())
-        await node.leave()
+        await node.drain()
 
 
 async def _first_of(*work: Any) -> None:
@@ -168,7 +168,7 @@ def _greet(node: Node) -> None:
     print_status(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}{key}")
     if ready["http"]:
         scheme = "https" if node.config.tls_cert_file else "http"
-        print_status(f"Dashboard: {scheme}://{ready['http']}/. Ctrl-C leaves the mesh.")
+        print_status(f"Dashboard: {scheme}://{ready['http']}/. Ctrl-C stops the node.")
 
 
 def _log_startup_hints(node: Node) -> None:

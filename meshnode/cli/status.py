@@ -60,7 +60,7 @@ def status(node: str | None, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    names = {one["node_id"]: one["name"] for one in get(node, "/members")}
+    names = {one["node_id"]: one["name"] for one in (*get(node, "/members"), *found.get("votes", ()))}
     print_pairs(
         {name: _named(name, value, names) for name, value in found.items() if name not in ("channels", "votes")}
     )
@@ -133,6 +133,8 @@ def tools(node: str | None, as_json: bool) -> None:
 
 def _named(key: str, value: Any, names: dict[str, str]) -> object:
     """Format a status value, adding names to node ids."""
+    if key == "voters_down":
+        return ", ".join(value) or "none"
     if key not in ("leader", "voters", "learners", "outdated"):
         return _plain(value)
     ids = value if isinstance(value, list) else [value] if value else []

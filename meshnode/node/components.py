@@ -146,8 +146,16 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         self.membership.set_app(version)
         self.ecosystems.follow_version(version)
 
-    async def leave(self) -> None:
-        """After the drain: hand over votes and leases, announce the departure, and let the workers become idle."""
+    async def retire(self) -> dict[str, Any]:
+        """Give up this node's vote for good, and return the failure tolerance that remains without it."""
+        if not self.membership.me.retiring:
+            view = self.replication.status()
+            self.membership.set_retiring(notify=view.voters + view.learners)
+        await self.replication.hand_over()
+        return self.replication.tolerance_without_me()
+
+    async def go_offline(self) -> None:
+        """After the drain: hand over leadership and leases, announce the departure, and let the workers become idle."""
         limit_s = self.config.leave_timeout_s
         await self.detached.ownership.close()
         await asyncio.gather(self._hand_over(), self.models.drain(limit_s))
@@ -155,7 +163,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _hand_over(self) -> None:
         await self.sessions.close()
-        await self.replication.retire()
+        await self.replication.hand_over()
 
     def _model_usage(self) -> list[dict[str, Any]]:
         """Return the model usage of local programs and roles."""

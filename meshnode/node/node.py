@@ -1,6 +1,6 @@
 """`Node`: the lifecycle and public asyncio API of a mesh member.
 
-    identity -> components (assembly.py) -> HTTP -> join -> serving -> leave -> close in reverse order
+    identity -> components (assembly.py) -> HTTP -> join -> serving -> drain -> close in reverse order
 
 Decision logic belongs in the components, not here.
 """
@@ -59,7 +59,6 @@ from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
-from meshnode.state.replication.voter_report import describe_votes
 from meshnode.workers.deploy.initial_app import load_accepted
 from meshnode.workers.deploy.pinning import deployed_code
 
@@ -185,14 +184,39 @@ class Node:
             stack=stack,
         )
 
-    async def leave(self) -> None:
-        """Reject new work, finish running work within `drain_timeout_s`, and leave; `stop` then frees everything."""
+    async def leave(self) -> dict[str, Any]:
+        """Leave the mesh for good: `retire`, then `drain`. Return the failure tolerance that remains."""
+        remaining = await self.retire()
+        await self.drain()
+        return remaining
+
+    async def retire(self) -> dict[str, Any]:
+        """Give up this node's vote, the first step of `leave`. The last voter keeps it if no node can take over.
+
+        Return the `durability`, `failure_tolerance` and `voters_down` of the mesh without this node, as in `status`.
+        The result is empty if the node is already offline, or has no other node to leave behind.
+        """
+        self._serving = False
+        self._leaving = True
+        if self._parts is None or self._left.is_set():
+            return {}
+        remaining = await self._parts.retire()
+        if not any(member.role == "node" and member.node_id != self.node_id for member in self.members()):
+            return {}
+        log.info("retiring from the mesh", remaining=remaining["durability"])
+        return remaining
+
+    async def drain(self) -> None:
+        """Reject new work, finish running work within `drain_timeout_s`, and go offline; `stop` then frees everything.
+
+        A steady host with a data directory keeps its vote, because it is expected back.
+        """
         self._serving = False
         self._leaving = True
         if self._parts is not None and not self._left.is_set():
             timeout_s = drain_timeout_s(self.config, graceful=self._stopping is None)
             await Drain(self._parts, self.dispatch, self._admission).run(timeout_s)
-            await self._parts.leave()
+            await self._parts.go_offline()
         self._left.set()
 
     async def wait_left(self) -> None:
@@ -211,7 +235,7 @@ class Node:
         self._left.set()
 
     async def stop(self) -> None:
-        """Leave and close all components. Idempotent and shielded from cancellation."""
+        """Drain and close all components. Idempotent and shielded from cancellation."""
         if self._stopping is None:
             with log_context(self._log_fields), self._failed_writes.active():
                 self._stopping = asyncio.get_running_loop().create_task(self._stop())
@@ -295,7 +319,7 @@ class Node:
             "applied_index": state.applied_index,
             "voters": list(state.voters),
             "learners": list(state.learners),
-            **describe_votes(self.members(), state.voters, self.config.voters, self.mesh.state.machine.format),
+            **self._running().replication.describe_voters(),
             "release": self.mesh.me.release,
             "format": self.mesh.state.machine.format,
             "outdated": [each for each in (*state.voters, *state.learners) if self._is_outdated(each)],
@@ -508,7 +532,7 @@ class Node:
 
     async def _stop(self) -> None:
         try:
-            await self.leave()
+            await self.drain()
         finally:
             if self._stack is not None:
                 await self._stack.aclose()

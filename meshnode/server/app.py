@@ -193,11 +193,12 @@ class _Routes:
         return json_response({"result": await self._node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
 
     async def leave(self, _: Request) -> Response:
-        """Start leaving in the background, so that the response is sent before the server stops."""
+        """Retire the node, then drain it in the background, so that the response is sent before the server stops."""
+        remaining = await self._node.retire()
         if self._leaving is None:
-            self._leaving = asyncio.get_running_loop().create_task(self._node.leave(), name="leave")
+            self._leaving = asyncio.get_running_loop().create_task(self._node.drain(), name="leave")
             self._leaving.add_done_callback(_log_failed_leave)
-        return json_response({"leaving": self._node.ready["name"], "pid": self._node.ready["pid"]}, 202)
+        return json_response({"leaving": self._node.ready["name"], "pid": self._node.ready["pid"], **remaining}, 202)
 
 
 class _AdmissionControl:

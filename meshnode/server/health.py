@@ -34,17 +34,24 @@ def why_not_ready(node: ServedNode) -> str | None:
 def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Derive the `consensus` and `storage` components from the node's status.
 
-    consensus is degraded while there is no leader, or while this node cannot vote because it lost its log. The leader
-    also lists voters that lost theirs, with the Unix time of detection. storage is failed after a log write error,
-    degraded while an fsync hangs, and off without a disk; `repaired` describes log damage found at startup.
+    consensus is degraded while there is no leader, a voter is down, or this node cannot vote because it lost its log.
+    The leader also lists voters that lost theirs, with the Unix time of detection. storage is failed after a log write
+    error, degraded while an fsync hangs, and off without a disk; `repaired` describes log damage found at startup.
     """
     log: Mapping[str, Any] = status.get("log") or {}
-    is_healthy = status.get("leader") is not None and not log.get("has_forgotten")
+    has_leader, down = status.get("leader") is not None, status.get("voters_down")
+    is_healthy = has_leader and not down and not log.get("has_forgotten")
     consensus = {
         "status": "ok" if is_healthy else "degraded",
         "leader": status.get("leader"),
         "term": status.get("term"),
     }
+    if status.get("failure_tolerance") is not None:
+        consensus["failure_tolerance"] = status["failure_tolerance"]
+    if has_leader and down:
+        consensus["problem"] = (
+            f"{status['durability']}; restart {', '.join(down)}, add a server, or use `meshnode raft remove`"
+        )
     if log.get("has_forgotten"):
         consensus["problem"] = "this node has lost its log, and cannot vote until the leader readmits it"
     if log.get("lost_logs"):

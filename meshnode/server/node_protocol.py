@@ -169,6 +169,10 @@ class ServedNode(Protocol):
         """Evaluate a program; the result's `to_json()` is what `eval --json` prints."""
         ...
 
-    async def leave(self) -> None:
-        """Announce departure and stop accepting work. The node's owner then stops it."""
+    async def retire(self) -> dict[str, Any]:
+        """Give up the node's vote, and return the failure tolerance that remains."""
+        ...
+
+    async def drain(self) -> None:
+        """Finish running work and announce departure. The node's owner then stops it."""
         ...

@@ -199,7 +199,16 @@ def _consensus(status: Mapping[str, Any]) -> Iterator[Metric]:
     has_leader = GaugeMetricFamily("meshnode_raft_has_leader", "1 if this node knows the leader.")
     has_leader.add_metric([], float(status.get("leader") is not None))
     yield has_leader
-    for name, text in (("term", "Raft's term."), ("commit_index", "Last committed entry of the log.")):
+    if status.get("voters"):
+        yield GaugeMetricFamily("meshnode_raft_voters", "Voters, up or down.", value=len(status["voters"]))
+        yield GaugeMetricFamily(
+            "meshnode_raft_voters_down", "Voters that are down.", value=len(status.get("voters_down") or ())
+        )
+    for name, text in (
+        ("term", "Raft's term."),
+        ("commit_index", "Last committed entry of the log."),
+        ("failure_tolerance", "Voters that may still fail before writes stop; negative without a quorum."),
+    ):
         if status.get(name) is not None:
             yield GaugeMetricFamily(f"meshnode_raft_{name}", text, value=status[name])
     yield from _log(status.get("log") or {})

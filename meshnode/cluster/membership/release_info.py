@@ -21,7 +21,14 @@ _MAX_TAG_LENGTH = 64
 _DIRECT_LINKS = "d"
 # The last field has a letter for the voter mode, one for each trait that applies, and one for `accepts_apps`.
 _VOTER_LETTERS: dict[VoterMode, str] = {"auto": "a", "always": "y", "never": "n"}
-_TRAIT_LETTERS = {"battery": "b", "batch_job": "j", "diskless": "m", "outbound_only": "o", "default_cache": "c"}
+_TRAIT_LETTERS = {
+    "battery": "b",
+    "batch_job": "j",
+    "diskless": "m",
+    "outbound_only": "o",
+    "default_cache": "c",
+    "retiring": "r",
+}
 _ACCEPT_LETTERS = {True: "x", False: "s"}
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
@@ -47,6 +54,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     outbound_only: bool = False
     accepts_apps: bool | None = None
     default_cache: bool = False
+    retiring: bool = False
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""

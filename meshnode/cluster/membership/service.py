@@ -271,6 +271,15 @@ class Membership:
         """Gossip this node's state backend, in the format of `Member.home`."""
         self._update_release_info(home=home)
 
+    def set_retiring(self, notify: Iterable[str]) -> None:
+        """Gossip that this node leaves for good. The members in `notify` are told directly.
+
+        They could otherwise miss it, because the announcement of the leave replaces it in the broadcast queue.
+        """
+        self._update_release_info(retiring=True)
+        for node_id in notify:
+            self.announce_to(node_id)
+
     def _update_release_info(self, **about: str | int) -> None:
         tags = self._swim.me.tags
         decoded = msgspec.structs.replace(parse_release_info(tags.get(TAG, "")), **about)

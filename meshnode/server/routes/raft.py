@@ -48,13 +48,19 @@ class RaftRoutes:
         except UNDECODABLE as error:
             raise InvalidInput(f"body: {error}") from None
         status = self._node.status()
-        target = resolve_target(body, self._node.members(), (*(status["voters"] or ()), *(status["learners"] or ())))
+        members = {one.node_id: one for one in self._node.members()}
+        for one in status.get("votes", ()):  # names voters that the member list has forgotten
+            members.setdefault(
+                one["node_id"], Member(name=one["name"], node_id=one["node_id"], state="dead", address="")
+            )
+        target = resolve_target(body, members.values(), (*(status["voters"] or ()), *(status["learners"] or ())))
         leader = status["leader"]
         if leader is None:
             raise NoLeader("no leader is known; retry", retry_after_s=1.0)
         await self._node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
         status = self._node.status()
-        return json_response({key: status[key] for key in ("leader", "term", "voters", "learners")} | {"node": target})
+        shown = ("leader", "term", "voters", "learners", "durability")
+        return json_response({key: status.get(key) for key in shown} | {"node": target})
 
 
 def resolve_target(change: RaftChangeBody, members: Iterable[Member], raft_ids: Collection[str]) -> str:

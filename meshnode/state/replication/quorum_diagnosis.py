@@ -39,19 +39,27 @@ class QuorumDiagnosis:
                 with contextlib.suppress(OSError):  # messages then show ids
                     write_atomic(self._path, msgspec.json.encode(names), durable=False)
 
+    def members(self, voters: Sequence[str]) -> list[Member]:
+        """Return the member list, plus a dead member for each voter that it has forgotten."""
+        members = list(self._members())
+        forgotten = sorted(set(voters) - {member.node_id for member in members})
+        return members + [
+            Member(name=self._names.get(node, node[:12]), node_id=node, state="dead", address="") for node in forgotten
+        ]
+
     def explain(self, voters: Sequence[str]) -> str | None:
         """Say which nodes must return before there can be a leader. None if a majority of the voters is alive."""
-        members = {member.node_id: member for member in self._members()}
+        members = {member.node_id: member for member in self.members(voters)}
         if not voters:
             away = sorted({one.name for one in members.values() if one.role == "node" and one.state != "alive"})
             return f"no voter has responded; cannot reach {', '.join(away[:_MAX_NAMED])}" if away else None
-        missing = [voter for voter in voters if voter not in members or members[voter].state != "alive"]
+        missing = [voter for voter in voters if members[voter].state != "alive"]
         alive = len(voters) - len(missing)
         if alive > len(voters) // 2:
             return None
-        names = sorted(members[one].name if one in members else self._names.get(one, one[:12]) for one in missing)
+        names = sorted(members[one].name for one in missing)
         problem = f"{alive} of {len(voters)} voters {'is' if alive == 1 else 'are'} up; waiting for {', '.join(names)}"
-        diskless = [one for one in missing if one in members and members[one].diskless]
+        diskless = [one for one in missing if members[one].diskless]
         if len(voters) - len(diskless) <= len(voters) // 2:
             problem += " (they must reconnect: without a data directory, a restart will not help)"
         return problem

@@ -40,7 +40,7 @@ class ReplicaDirectory:
         self._avoided: dict[str, float] = {}  # node id -> end of its cooldown
         self.known: frozenset[str] = frozenset()  # the sources to try first; cleared when they fail
         self.replicas = Replicas()  # the newest configuration seen
-        self._diagnosis = QuorumDiagnosis(mesh.members, data_dir)
+        self.diagnosis = QuorumDiagnosis(mesh.members, data_dir)
 
     def others(self) -> list[str]:
         """Return the other live nodes, shuffled to balance load, with suspects last."""
@@ -102,11 +102,11 @@ class ReplicaDirectory:
         if replicas.voters and (is_current or replicas.index >= self.replicas.index):
             if replicas != self.replicas:  # the change feed compares by identity
                 self.replicas = replicas
-            self._diagnosis.remember(replicas.voters + replicas.learners)
+            self.diagnosis.remember(replicas.voters + replicas.learners)
 
     def missing_voters(self) -> str | None:
         """Name the voters that a leaderless mesh is waiting for, or return None if a majority is alive."""
-        return self._diagnosis.explain(self.replicas.voters)
+        return self.diagnosis.explain(self.replicas.voters)
 
     def _avoided_until(self, node: str, now: float) -> float:
         until = self._avoided.get(node, 0.0)

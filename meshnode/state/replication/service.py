@@ -33,6 +33,7 @@ from meshnode.mesh import Caller, Consistency, Mesh
 from meshnode.state.replication.change_feed import ChangeFeed
 from meshnode.state.replication.commands import MachineCommandCodec
 from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.handover import retire, step_down
 from meshnode.state.replication.linearizable_reads import ReadBarriers, ReadIndexRequests
 from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import (
@@ -59,8 +60,10 @@ from meshnode.state.replication.replica_directory import ReplicaDirectory
 from meshnode.state.replication.replica_status import ReplacementDetector
 from meshnode.state.replication.responder import SubmitResponder
 from meshnode.state.replication.restart import HintWriter, replay_committed, sync_when_leader_known
+from meshnode.state.replication.steadiness import keeps_vote
 from meshnode.state.replication.store import MemoryStore, Store, open_disk_store
-from meshnode.state.replication.voter_manager import RECONCILE_INTERVAL_S, VoterManager
+from meshnode.state.replication.voter_manager import VoterManager
+from meshnode.state.replication.voter_report import describe_tolerance, describe_votes
 from meshnode.state.replication.write_submission import WriteSubmitter
 
 log = structlog.get_logger("meshnode.replication")
@@ -69,7 +72,6 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_submit = msgspec.msgpack.Decoder(Submit).decode
 
 
-RETIRE_S = 2.0
 READ_TRY_S = 2.0
 
 
@@ -213,21 +215,15 @@ class Replication:
                 "sync", partial(sync_when_leader_known, self.synced, self._current_leader, self._leader_changed)
             )
 
-    async def retire(self) -> None:
-        """Hand over leadership and leave the Raft configuration before shutdown, if other nodes are available."""
-        replica, manager, me = self._replica, self._voter_manager, self._mesh.me.node_id
-        if replica is None or manager is None or me not in replica.configuration.members or not manager.can_retire():
+    async def hand_over(self) -> None:
+        """Before going offline, hand over leadership, and also the vote unless this node keeps it (`keeps_vote`)."""
+        replica, manager, me = self._replica, self._voter_manager, self._mesh.me
+        if replica is None or manager is None or not self._is_member:
             return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RETIRE_S):
-                while me in replica.configuration.members:
-                    if replica.leads:
-                        await manager.remove_node(me)
-                    elif self.leader is not None:
-                        with contextlib.suppress(MeshError):
-                            if await self._mesh.request(self.leader, Retire(), timeout_s=RETIRE_S):
-                                return
-                    await asyncio.sleep(RECONCILE_INTERVAL_S / 5)
+        if keeps_vote(me) and me.node_id in replica.configuration.voters:
+            await step_down(self._mesh, replica)
+        elif (located := await retire(self._mesh, replica, manager)) is not None:
+            self._directory.learn(located)
 
     async def close(self) -> None:
         """Stop everything and close the log."""
@@ -259,6 +255,21 @@ class Replication:
             known = _replicas_of(replica)
         leader = self.leader if self._has_leader else None
         return RaftView(leader, term, commit_index, applied_index, known.voters, known.learners, known.index)
+
+    def describe_voters(self) -> dict[str, Any]:
+        """Return the failure tolerance, and why each node votes or not, as fields of the node's status."""
+        voters = self.status().voters
+        members = self._directory.diagnosis.members(voters)
+        unresponsive = self._voter_manager.unresponsive_voters() if self._voter_manager is not None else set()
+        return {
+            **describe_tolerance(members, voters, unresponsive),
+            "votes": describe_votes(members, voters, self._target, self.machine.format),
+        }
+
+    def tolerance_without_me(self) -> dict[str, Any]:
+        """Return the failure tolerance that remains once this node is offline."""
+        voters = self._directory.replicas.voters  # unlike this node's log, it includes its removal
+        return describe_tolerance(self._directory.diagnosis.members(voters), voters, {self._mesh.me.node_id})
 
     def missing_voters(self) -> str | None:
         """Say which nodes the mesh waits for, or return None if it has a leader or can elect one."""

@@ -45,8 +45,13 @@ def best_rank(ranks: Iterable[int | None]) -> int:
     return min((one for one in ranks if one is not None and one != NEVER), default=NEVER - 1)
 
 
+def keeps_vote(member: Member) -> bool:
+    """Whether a voter keeps its vote when it is stopped, because it is expected back with its log."""
+    return rank(member) == STEADY and not member.diskless and not member.retiring
+
+
 def can_take_over(successor: Member, leaver: Member) -> bool:
-    """Whether the last voter may hand its vote to `successor` when it stops.
+    """Whether the last voter may hand its vote to `successor` when it retires.
 
     A voter with a log on disk can resume after a restart. It must not give the only vote to a host that may never
     return, because the mesh would then have no leader until an operator recovers it.

@@ -1,4 +1,4 @@
-"""Reconciles the Raft configuration on the leader: applies `voter_policy` and removes leaving nodes."""
+"""Reconciles the Raft configuration on the leader: applies `voter_policy` and removes retiring nodes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from consensus.machines import formats
 from consensus.raft.configuration import Configuration
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import MemberChange, Mesh
-from meshnode.state.replication.replica import Replica
-from meshnode.state.replication.steadiness import best_rank, can_take_over, rank
+from meshnode.state.replication.replica import TICK_S, Replica
+from meshnode.state.replication.steadiness import best_rank, keeps_vote, rank
 from meshnode.state.replication.voter_policy import next_configuration
 
 log = structlog.get_logger("meshnode.placing")
@@ -76,16 +76,12 @@ class VoterManager:
         now = replica.configuration
         return replica.leads and bool(now.learners or now.outgoing or self._leaving or len(replica.machine.sessions))
 
-    def can_retire(self) -> bool:
-        """Return whether this node should leave the configuration before it stops."""
-        me = self._mesh.me
-        others = [m for m in self._mesh.members() if m.state == "alive" and m.node_id != me.node_id]
-        voters = self._replica.configuration.voters
-        if any(m.node_id in voters or can_take_over(m, me) for m in others):
-            return True
-        if me.node_id in voters and any(m.role == "node" for m in others):
-            log.warning("no other node is steady enough to take this node's vote; writes stop until it is back")
-        return False
+    def unresponsive_voters(self) -> set[str]:
+        """On the leader, return the voters that have not responded for `DEAD_AFTER_S`, whatever gossip reports."""
+        state = self._replica.core.state
+        progress = state.leadership.progress if state.leadership is not None else {}
+        limit, voters = state.now - DEAD_AFTER_S / TICK_S, self._replica.configuration.voters
+        return {node for node, peer in progress.items() if node in voters and peer.contact_at < limit}
 
     async def remove_node(self, node: str) -> bool:
         """Remove a node from the configuration. Return False if leadership is lost first."""
@@ -184,7 +180,13 @@ class VoterManager:
             # Require a response first, because a vote is tied to the node's log epoch.
             if peer.life is not None and peer.match_index >= last - CAUGHT_UP_LAG
         }
-        leaving = self._leaving.keys() | {m.node_id for m in members if m.state == "left"}
+        voters = replica.configuration.voters
+        leaving = self._leaving.keys() | {
+            m.node_id
+            for m in members
+            if m.retiring or (m.state == "left" and not (m.node_id in voters and keeps_vote(m)))
+        }
+        dead = {node for node, since in self._dead_since.items() if now - since > DEAD_AFTER_S}
         # A successor must respond after the leader began to leave: it may have gone to sleep a moment ago.
         recent = max(state.now - SILENT_TICKS, self._retiring_since)
         silent = {node for node, peer in progress.items() if peer.life is None or peer.contact_at < recent}
@@ -193,7 +195,7 @@ class VoterManager:
             me=me.node_id,
             members={member.node_id: member for member in members},
             living=living,
-            dead={node for node, since in self._dead_since.items() if now - since > DEAD_AFTER_S},
+            dead=dead | self.unresponsive_voters(),
             leaving=leaving,
             level=level,
             silent=silent,
@@ -207,7 +209,8 @@ class VoterManager:
 
     def _note_deaths(self) -> None:
         now = asyncio.get_running_loop().time()
-        gone = {m.node_id for m in self._mesh.members() if m.state == "dead"}
+        present = {m.node_id for m in self._mesh.members() if m.state in ("alive", "suspect")}
+        gone = self._replica.configuration.members - present  # includes those that the member list has forgotten
         for node in [node for node in self._dead_since if node not in gone]:
             del self._dead_since[node]
         for node in gone:

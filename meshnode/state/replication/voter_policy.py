@@ -3,8 +3,8 @@
     a node joins            becomes a learner if it is among the `target` steadiest nodes (`steadiness`)
     a learner catches up    is promoted if no replica is steadier, once that leaves an odd number of voters
     a steadier one does     takes over: less steady voters become learners
-    a voter is dead         is replaced once an equally steady node has caught up, but never just removed
-    a node leaves           is removed; another voter is demoted if the count would be even
+    a voter is down         is replaced once an equally steady node has caught up, but never just removed
+    a node retires          is removed; another voter is demoted if the count would be even
 
 An even number of voters tolerates no more failures than the odd number below it, so it occurs only to honour
 `--voter always`. A node of an older release has no rank: it neither displaces a voter nor is displaced.
@@ -36,9 +36,9 @@ def next_configuration(
 ) -> Configuration | None:
     """Return the next configuration, or None if no change is needed or possible.
 
-    me: the leader. members: by id. living: live nodes that support the state format. dead: nodes dead long enough to
-    replace. leaving: nodes that are leaving or have left. level: learners that have caught up. silent: replicas that
-    have not responded to the leader lately. target: the desired, odd number of voters.
+    me: the leader. members: by id. living: live nodes that support the state format. dead: nodes down long enough to
+    replace. leaving: nodes that give up their place. level: learners that have caught up. silent: replicas that have
+    not responded to the leader lately. target: the desired, odd number of voters.
     """
     if now.outgoing:
         return None  # a change is in progress
@@ -90,10 +90,10 @@ def _required(eligible: list[str], members: Mapping[str, Member]) -> list[str]:
 def _choose(eligible: list[str], absent: list[str], required: list[str], current: Set[str], target: int) -> list[str]:
     """Choose the voters from the eligible nodes, which are in order of priority, and the dead voters."""
     ordered = [*required, *(node for node in eligible if node not in required)]
-    incumbents = len(current & set(eligible))
-    voters = ordered[: min(target, max(_odd(len(ordered)), incumbents, len(required)))]
+    seats = min(target, len(current & set(eligible)) + len(absent))
+    voters = ordered[: min(target, max(_odd(len(ordered)), seats, len(required)))]
     # Without enough replacements, dead voters keep their vote in case they return.
-    voters += absent[: max(0, min(target, incumbents + len(absent)) - len(voters))]
+    voters += absent[: max(0, seats - len(voters))]
     return voters[: max(_odd(len(voters)), len(required))]
 
 

@@ -1,16 +1,40 @@
-"""Explains the outcome of `voter_policy` for `meshnode status`."""
+"""Explains the outcome of `voter_policy`, and how many failures it tolerates, for `meshnode status`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Any
 
 from meshnode.mesh import Member
 from meshnode.state.replication.steadiness import best_rank, rank, traits
 
 
-def describe_votes(members: Sequence[Member], voters: Sequence[str], target: int, needed_format: int) -> dict[str, Any]:
-    """Return the `durability` and `votes` fields of a node's status. Both are empty while the voters are unknown."""
+def describe_tolerance(members: Sequence[Member], voters: Sequence[str], unavailable: Set[str]) -> dict[str, Any]:
+    """Return the `durability`, `failure_tolerance` and `voters_down` fields of a node's status.
+
+    `members` includes every voter. `unavailable` are voters that count as down whatever gossip reports. The tolerance
+    is the number of voters that may still fail: negative without a quorum, and None while the voters are unknown.
+    """
+    if not voters:
+        return {"durability": None, "failure_tolerance": None, "voters_down": []}
+    voting = [one for one in members if one.node_id in voters]
+    down = sorted(one.name for one in voting if one.state in ("dead", "left") or one.node_id in unavailable)
+    count, majority, diskless = len(voters), len(voters) // 2 + 1, sum(one.diskless for one in voting)
+    spare = count - len(down) - majority
+    memory = f" ({diskless} without a data directory)" if diskless else ""
+    tolerated = (
+        f"{spare} may fail" if spare > 0 else "writes stop if a voter fails" if spare == 0 else "writes are paused"
+    )
+    if down:
+        tolerated = f"{len(down)} {'is' if len(down) == 1 else 'are'} down, so {tolerated}"
+    durability = f"a write needs {majority} of {count} voter{'s' if count > 1 else ''}{memory}; {tolerated}"
+    return {"durability": durability, "failure_tolerance": spare, "voters_down": down}
+
+
+def describe_votes(
+    members: Sequence[Member], voters: Sequence[str], target: int, needed_format: int
+) -> list[dict[str, Any]]:
+    """Return the `votes` field of a node's status, which is empty while the voters are unknown."""
     nodes = [
         one for one in members if one.node_id in voters or (one.role == "node" and one.state in ("alive", "suspect"))
     ]
@@ -30,12 +54,10 @@ def describe_votes(members: Sequence[Member], voters: Sequence[str], target: int
             return "the mesh already has enough voters; see the setting `voters`"
         return "it is catching up, or its vote would make the number of voters even"
 
-    votes = [
+    return [
         {"name": node.name, "node_id": node.node_id, "votes": node.node_id in voters, "reason": reason(node)}
         for node in (nodes if voters else ())
     ]
-    diskless = sum(node.diskless for node in nodes if node.node_id in voters)
-    return {"durability": _durability(len(voters), diskless, len(down)) if voters else None, "votes": votes}
 
 
 def _steadier(node: Member, others: Sequence[Member]) -> Member | None:
@@ -60,15 +82,3 @@ def _why_it_votes(node: Member, steadier: Member | None) -> str:
 
 def _traits(node: Member) -> str:
     return " and ".join(traits(node))
-
-
-def _durability(voters: int, diskless: int, down: int) -> str:
-    majority = voters // 2 + 1
-    memory = f" ({diskless} without a data directory)" if diskless else ""
-    spare = voters - down - majority
-    tolerated = (
-        f"{spare} may fail" if spare > 0 else "writes stop if a voter fails" if spare == 0 else "writes are paused"
-    )
-    if down:
-        tolerated = f"{down} {'is' if down == 1 else 'are'} down, so {tolerated}"
-    return f"a write needs {majority} of {voters} voter{'s' if voters > 1 else ''}{memory}; {tolerated}"

@@ -45,7 +45,7 @@ def test_ctrl_c_while_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     leaving, abandoned, left = threading.Event(), threading.Event(), threading.Event()
     mesh = meshnode.connect()
-    leave, join = meshnode.Node.leave, mesh._thread.join
+    leave, join = meshnode.Node.drain, mesh._thread.join
 
     async def leave_slowly(node: meshnode.Node) -> None:
         leaving.set()
@@ -57,7 +57,7 @@ def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
         abandoned.set()
         join()
 
-    monkeypatch.setattr(meshnode.Node, "leave", leave_slowly)
+    monkeypatch.setattr(meshnode.Node, "drain", leave_slowly)
     monkeypatch.setattr(mesh._thread, "join", join_thread)
     interrupt_after(leaving.wait, monkeypatch)
     with pytest.raises(KeyboardInterrupt):

@@ -224,7 +224,10 @@ class StandIn:
             raise
         return {"score": 100.0, "examples": len(self.evaluated), "metric": metric, "distributed": distributed}
 
-    async def leave(self) -> None:
+    async def retire(self) -> dict[str, Any]:
+        return {}
+
+    async def drain(self) -> None:
         self.left.set()
 
 

@@ -109,6 +109,11 @@ class Node:
             if self._nodes.reach(self, name) is not None:
                 self._gone_since.pop(name, None)
                 after = host.member("alive", host.incarnation)
+            elif name in self._nodes.forgotten:
+                self._seen.pop(name, None)
+                continue
+            elif host.has_left:
+                after = host.member("left", host.incarnation)
             elif before is None or now - self._gone_since.setdefault(name, now) > DEAD_S:
                 after = host.member("dead", host.incarnation if before is None else before.incarnation)
             else:
@@ -181,6 +186,7 @@ class PersistentHost:
     def __init__(self, rng: random.Random, name: str) -> None:
         self.name = name
         self.incarnation = 0
+        self.has_left = False  # it announced its last stop
         self.node: Node | None = None
         self.store: SimulatedStore | None = None
         self.disk = Disk(rng, name, Stored(), self._later)
@@ -211,11 +217,12 @@ class PersistentHost:
 
 
 class Nodes:
-    """The simulated nodes and their network. `cut` names the isolated nodes."""
+    """The simulated nodes and their network. `cut` names the isolated nodes, and gossip omits `forgotten` ones."""
 
     def __init__(self, rng: random.Random, count: int) -> None:
         self.rng = rng
         self.cut: set[str] = set()
+        self.forgotten: set[str] = set()
         self.homes = {name: PersistentHost(rng, name) for name in (f"n{number}" for number in range(1, count + 1))}
         self._arrivals: dict[tuple[str, str], float] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -226,7 +233,7 @@ class Nodes:
 
     async def start(self, name: str, *, founder: bool = False) -> Node:
         host = self.homes[name]
-        host.incarnation += 1
+        host.incarnation, host.has_left = host.incarnation + 1, False
         host.node = node = Node(self, name, host.incarnation)
         node.refresh_members()
         await node.state.start("mesh", founder=founder)

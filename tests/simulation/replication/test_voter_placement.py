@@ -46,7 +46,13 @@ class Site(World):
         for name in rest:
             await asyncio.sleep(self.rng.choice((0, 3)))
             await self.nodes.start(name)
-        faults = [self.night, self.jobs_end, self.server_restarts, self.server_restarts_as_lids_close]
+        faults = [
+            self.night,
+            self.jobs_end,
+            self.server_reboots,
+            self.server_retires,
+            self.server_retires_as_lids_close,
+        ]
         for fault in self.rng.sample(faults, len(faults)):
             await self.settle()
             await fault()
@@ -76,9 +82,17 @@ class Site(World):
         except (NoLeader, OutcomeUnknown) as error:
             check(False, f"{name} writes {when}:", error)
 
-    async def stop(self, name: str) -> None:
-        await self.node(name).state.retire()
+    async def stop(self, name: str, *, retiring: bool = False) -> None:
+        host, node = self.nodes.homes[name], self.node(name)
+        host.traits = {**SERVER, "retiring": retiring}
+        node.me = host.member("alive", host.incarnation)
+        await node.state.hand_over()
         self.nodes.crash(name)
+        host.has_left = True
+
+    async def start(self, name: str) -> None:
+        self.nodes.homes[name].traits = SERVER
+        await self.nodes.start(name)
 
     async def night(self) -> None:
         for name in self.rng.sample(self.others, len(self.others)):
@@ -96,16 +110,34 @@ class Site(World):
         for name in gone:
             await self.nodes.start(name)
 
-    async def server_restarts(self) -> None:
-        await self.stop(name := self.rng.choice(self.servers))
+    async def server_reboots(self) -> None:
+        """While a server is stopped, all other hosts but one server fail."""
+        name, *rest = self.rng.sample(self.servers, len(self.servers))
+        await self.stop(name)
+        if self.rng.random() < 0.5:
+            self.nodes.forgotten.add(name)
         await asyncio.sleep(self.rng.choice((1, 15)))
-        await self.write(self.others[0], "while a server restarts")
-        await self.nodes.start(name)
+        for other in rest:
+            await self.write(other, "while a server reboots")
+            report = self.node(other).state.describe_voters()
+            check((report["failure_tolerance"], report["voters_down"]) == (0, [name]), "the tolerance is true:", report)
+        self.nodes.cut.update(self.others + rest[1:])
+        await self.start(name)
+        await self.write(name, "after its reboot")
+        self.nodes.cut.clear()
+        self.nodes.forgotten.clear()
 
-    async def server_restarts_as_lids_close(self) -> None:
+    async def server_retires(self) -> None:
+        await self.stop(name := self.rng.choice(self.servers), retiring=True)
+        await asyncio.sleep(self.rng.choice((1, 15)))
+        await self.write(self.others[0], "after a server has retired")
+        check(name not in self.node(self.others[0]).state.status().voters, "a retired server has no vote")
+        await self.start(name)
+
+    async def server_retires_as_lids_close(self) -> None:
         self.nodes.cut.update(self.others)
-        await self.stop(name := self.rng.choice(self.servers))
-        await self.nodes.start(name)
+        await self.stop(name := self.rng.choice(self.servers), retiring=True)
+        await self.start(name)
         await self.write(name, "after its restart")
         self.nodes.cut.clear()
 
@@ -120,6 +152,32 @@ def live_through(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
 def test_servers_hold_the_votes_and_keep_writing(seed: int) -> None:
     live_through(seed)
+
+
+@pytest.mark.parametrize("fate", ["dead", "left", "forgotten"])
+def test_a_new_server_takes_the_vote_of_one_that_is_down(fate: str) -> None:
+    async def replace_server() -> None:
+        gossip = loop.create_task(site.nodes.gossip())
+        first, _, lost = site.servers
+        for name in site.servers:
+            await site.nodes.start(name, founder=name == first)
+        await site.settle()
+        site.nodes.crash(lost)
+        site.nodes.homes[lost].has_left = fate == "left"
+        site.nodes.forgotten.update([lost] if fate == "forgotten" else [])
+        await asyncio.sleep(15)
+        check(site.node(first).state.describe_voters()["failure_tolerance"] == 0, "the lost server counts as down")
+        site.servers[2] = site.others[0]
+        await site.start(site.servers[2])
+        await site.settle()
+        check(site.node(first).state.describe_voters()["failure_tolerance"] == 1, "one server may fail again")
+        gossip.cancel()
+        await site.nodes.close()
+
+    loop = VirtualLoop()
+    site = Site(2, loop)
+    with simulated(site, 2):
+        run(loop, replace_server())
 
 
 def test_ignoring_traits_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:

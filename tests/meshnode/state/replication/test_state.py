@@ -16,7 +16,7 @@ from consensus.raft.messages import Append, PreVoteReply, encode
 from consensus.raft.settings import Settings
 from meshnode.errors import MeshError
 from meshnode.state.replication import replica as replica_module
-from meshnode.state.replication import service
+from meshnode.state.replication import handover
 from meshnode.state.replication.messages import Propose, RaftAdminRequest
 from meshnode.state.replication.replica import Replica
 from tests.meshnode.nodes import PATIENCE_S, Nodes, crash, sees_voters, writing
@@ -268,7 +268,7 @@ async def test_a_leader_that_leaves_hands_over_and_is_out_of_the_configuration(n
 
 
 async def test_all_may_leave_at_once(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "RETIRE_S", 0.5)  # the last nodes time out waiting for removal
+    monkeypatch.setattr(handover, "HANDOVER_S", 0.5)  # the last nodes time out waiting for removal
     await nodes.start_voters(3)
     await nodes["n1"].variables.register("t", int, 0)
     await asyncio.wait_for(asyncio.gather(*(node.stop() for node in nodes.running.values())), 60)

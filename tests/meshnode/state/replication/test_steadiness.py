@@ -9,6 +9,7 @@ import pytest
 import meshnode
 from meshnode.errors import InvalidInput
 from meshnode.node import listeners
+from meshnode.server.prometheus import exporter
 from meshnode.state.replication.messages import RaftAdminRequest
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.waiting import until
@@ -66,3 +67,41 @@ async def test_a_server_does_not_leave_its_vote_to_diskless_nodes(nodes: Nodes, 
     await nodes.crash("job")
     await server.variables.set("x", 2)
     assert await server.variables.get("x", consistency="linearizable") == 2
+
+
+async def test_a_stopped_leader_keeps_its_vote_and_a_retired_server_does_not(nodes: Nodes, tmp_path: Path) -> None:
+    await nodes.start_voters(3, tmp_path)
+    stopped = nodes.running.pop((await nodes.elected()).name)
+    await stopped.drain()
+    assert stopped.status()["leader"] != stopped.node_id
+    await stopped.stop()
+    leader = await nodes.elected()
+    await until(lambda: leader.status()["voters_down"] == [stopped.name], "the stop to be known")
+    await leader.variables.register("x", int, 1)
+    consensus = leader.health()["consensus"]
+    assert (len(leader.status()["voters"]), consensus["status"], consensus["failure_tolerance"]) == (3, "degraded", 0)
+    assert f"restart {stopped.name}" in consensus["problem"]
+    assert b"\nmeshnode_raft_failure_tolerance 0.0" in exporter(leader)()
+
+    returned = await nodes.start(stopped.name, data_dir=tmp_path / stopped.name)
+    await returned.variables.set("x", 2)
+    await until(lambda: leader.health()["consensus"]["status"] == "ok", "the mesh to be whole")
+    assert leader.status()["failure_tolerance"] == 1
+
+    retired = nodes.running.pop(returned.name)
+    remaining = await retired.leave()
+    await retired.stop()
+    assert remaining == {
+        "durability": "a write needs 1 of 1 voter; writes stop if a voter fails",
+        "failure_tolerance": 0,
+        "voters_down": [],
+    }
+    await leader.variables.set("x", 3)
+    assert retired.node_id not in leader.status()["voters"]
+
+
+async def test_the_last_voter_reports_that_it_could_not_retire(nodes: Nodes, tmp_path: Path) -> None:
+    server = await nodes.start("server", data_dir=tmp_path)
+    await sees_voters(await nodes.start("diskless"), 1)
+    remaining = await server.leave()
+    assert (remaining["failure_tolerance"], remaining["voters_down"]) == (-1, ["server"])

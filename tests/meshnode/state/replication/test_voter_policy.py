@@ -80,6 +80,10 @@ def test_dead_voter_is_replaced_by_a_caught_up_learner() -> None:
     assert decide("abc", "d", living="abd", dead="c", level="d", target=3) == ("abd", "")
 
 
+def test_one_new_server_replaces_one_of_two_dead_voters() -> None:
+    assert decide("abcde", "f", living="abcf", dead="de", level="f") == ("abcdf", "")
+
+
 def test_a_dead_voter_without_a_replacement_keeps_its_vote() -> None:
     assert decide("abc", living="ab", dead="c") is None
 
