@@ -7,7 +7,6 @@ use state, follow the change feed. Both update the same kind of state machine, s
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -18,7 +17,7 @@ import msgspec
 import structlog
 
 from channels.rng import chance
-from consensus.errors import ConsensusError, Refused
+from consensus.errors import Refused
 from consensus.machines.composite import Change, Command, Machine, Result
 from consensus.machines.values import RefusedByRule
 from consensus.raft.configuration import Configuration
@@ -28,7 +27,7 @@ from meshnode.core.node_identity import verify
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
 from meshnode.core.tracing import SpanRecorder, await_within
-from meshnode.errors import InvalidInput, MeshError, NoLeader, Unreachable
+from meshnode.errors import InvalidInput, NoLeader, Unreachable
 from meshnode.mesh import Caller, Consistency, Mesh
 from meshnode.state.replication.change_feed import ChangeFeed
 from meshnode.state.replication.commands import MachineCommandCodec
@@ -55,6 +54,7 @@ from meshnode.state.replication.messages import (
     Submitted,
 )
 from meshnode.state.replication.proposal_outcomes import rejection_error
+from meshnode.state.replication.read_index import ReadIndexLookup, own_read_index
 from meshnode.state.replication.replica import Replica
 from meshnode.state.replication.replica_directory import ReplicaDirectory
 from meshnode.state.replication.replica_status import ReplacementDetector
@@ -70,9 +70,6 @@ log = structlog.get_logger("meshnode.replication")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_submit = msgspec.msgpack.Decoder(Submit).decode
-
-
-READ_TRY_S = 2.0
 
 
 async def _no_wait() -> None:
@@ -134,6 +131,7 @@ class Replication:
         )
         self._submission.outage = self._outage
         self._read_requests = ReadIndexRequests(send)
+        self._lookup = ReadIndexLookup(mesh, self._directory, self._read_requests, lambda: self._feed.applied_index)
         self._barriers = ReadBarriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
         self.freshness = Freshness(self.follow, self._outage)
         self._hints: HintWriter | None = None
@@ -396,7 +394,7 @@ class Replication:
         return answer
 
     async def _answer_barrier(self, _message: Barrier, caller: Caller) -> int:
-        index = await self._own_read_index(caller.deadline - asyncio.get_running_loop().time())
+        index = await own_read_index(self._replica, caller.deadline - asyncio.get_running_loop().time())
         if index is None:
             raise NoLeader("this replica has no leader; try another", retry_after_s=0.1)
         self._feed.flush()  # the caller waits for this index on the feed
@@ -446,47 +444,7 @@ class Replication:
             return Proposed([], self.leader)
 
     def _read_index(self) -> Awaitable[int | None]:
-        if self._is_member:
-            return self._own_read_index(READ_TRY_S)
-        leader = self._leader_hint
-        pending = (
-            self._read_requests.request(leader) if leader is not None and leader != self._mesh.me.node_id else None
-        )
-        return self._others_read_index(leader, pending)
-
-    async def _others_read_index(self, leader: str | None, pending: asyncio.Future[int] | None) -> int | None:
-        source, index = None, 0
-        if self._follower is not None:
-            self._follower.expedite()
-            source = self._follower.source
-        if pending is not None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(READ_TRY_S):
-                    index = await pending
-        if index:
-            if source in (None, leader) or index <= self._feed.applied_index:
-                return index
-            # Otherwise send a Barrier to the feed source, which makes it flush.
-        elif not self._directory.known:
-            await self._directory.locate()
-        sources = self._directory.sources()[:3]
-        if source is not None:
-            sources.insert(0, source)
-        for source in sources:
-            try:
-                return await self._mesh.request(source, Barrier(), timeout_s=READ_TRY_S)
-            except MeshError:
-                self._directory.avoid(source)
-        self._directory.known = frozenset()  # the replicas may have changed
-        return None
-
-    async def _own_read_index(self, left: float) -> int | None:
-        if self._replica is None:
-            return None
-        with contextlib.suppress(ConsensusError, TimeoutError):
-            async with asyncio.timeout(min(left, READ_TRY_S)):
-                return await self._replica.read()
-        return None
+        return own_read_index(self._replica) if self._is_member else self._lookup.ask(self._leader_hint, self._follower)
 
     async def _find_leader(self) -> None:
         if not self._is_member:  # a replica learns the leader from its core

@@ -15,8 +15,8 @@ from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.messages import Append, PreVoteReply, encode
 from consensus.raft.settings import Settings
 from meshnode.errors import MeshError
-from meshnode.state.replication import replica as replica_module
 from meshnode.state.replication import handover
+from meshnode.state.replication import replica as replica_module
 from meshnode.state.replication.messages import Propose, RaftAdminRequest
 from meshnode.state.replication.replica import Replica
 from tests.meshnode.nodes import PATIENCE_S, Nodes, crash, sees_voters, writing

@@ -1,0 +1,73 @@
+"""Obtains the read index for a linearizable read: from this node's Raft core, or else from the leader or a replica."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+
+from consensus.errors import ConsensusError
+from meshnode.errors import MeshError
+from meshnode.mesh import Mesh
+from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.linearizable_reads import ReadIndexRequests
+from meshnode.state.replication.messages import Barrier
+from meshnode.state.replication.replica import Replica
+from meshnode.state.replication.replica_directory import ReplicaDirectory
+
+READ_TRY_S = 2.0
+
+
+async def own_read_index(replica: Replica | None, timeout_s: float = READ_TRY_S) -> int | None:
+    """Return the read index from the local core, or None if it has no leader."""
+    if replica is None:
+        return None
+    with contextlib.suppress(ConsensusError, TimeoutError):
+        async with asyncio.timeout(min(timeout_s, READ_TRY_S)):
+            return await replica.read()
+    return None
+
+
+class ReadIndexLookup:
+    """Requests the read index for a node that follows the change feed. `applied()` is its last applied index."""
+
+    def __init__(
+        self, mesh: Mesh, directory: ReplicaDirectory, requests: ReadIndexRequests, applied: Callable[[], int]
+    ) -> None:
+        self._mesh = mesh
+        self._directory = directory
+        self._requests = requests
+        self._applied = applied
+
+    def ask(self, leader: str | None, follower: FeedFollower | None) -> Awaitable[int | None]:
+        """Send the request immediately. The result is None if no replica has a leader."""
+        pending = self._requests.request(leader) if leader is not None and leader != self._mesh.me.node_id else None
+        return self._wait(leader, follower, pending)
+
+    async def _wait(
+        self, leader: str | None, follower: FeedFollower | None, pending: asyncio.Future[int] | None
+    ) -> int | None:
+        source, index = None, 0
+        if follower is not None:
+            follower.expedite()
+            source = follower.source
+        if pending is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(READ_TRY_S):
+                    index = await pending
+        if index:
+            if source in (None, leader) or index <= self._applied():
+                return index
+            # Otherwise send a Barrier to the feed source, which makes it flush.
+        elif not self._directory.known:
+            await self._directory.locate()
+        sources = self._directory.sources()[:3]
+        if source is not None:
+            sources.insert(0, source)
+        for source in sources:
+            try:
+                return await self._mesh.request(source, Barrier(), timeout_s=READ_TRY_S)
+            except MeshError:
+                self._directory.avoid(source)
+        self._directory.known = frozenset()  # the replicas may have changed
+        return None
