@@ -158,7 +158,7 @@ class Answer:
         return self.body
 
     async def aclose(self) -> None:
-        """Stop reading and abort the upstream request. Safe to call repeatedly and after the end."""
+        """Stop reading, and abandon the upstream request. Safe to call repeatedly and after the end."""
         if self._read is not None:
             await self._read.aclose()
 

@@ -158,8 +158,10 @@ class ResponseStream:
         self.buffered: list[bytes] = []  # output that awaits the reader
         self.error: Exception | None = None  # raised to the reader after that
         self._source = source
+        self._owns_source = True
         self._parser = SseParser()
         self._filters: list[EventFilter] = []
+        self._handover: tuple[Callable[[ResponseStream], None], int, int] | None = None
 
     @property
     def usage(self) -> Usage | None:
@@ -174,6 +176,13 @@ class ResponseStream:
         self._filters.append(stage)
         events, self.buffered = self.buffered, []
         self._run([stage], events)
+
+    def when_abandoned(self, take_over: Callable[[ResponseStream], None]) -> None:
+        """Pass the rest to `take_over`, which must close it, if the stream is closed before its usage is reported.
+
+        The filters and callbacks added so far go with the rest, and the timer does not.
+        """
+        self._handover = take_over, len(self._filters), len(self.callbacks)
 
     async def fill(self) -> None:
         """Wait for the source once, and buffer the output. Failures are raised later, to the reader."""
@@ -226,15 +235,28 @@ class ResponseStream:
                 pushed.sink = None
 
     async def aclose(self) -> None:
-        """Close the source and run the callbacks."""
+        """Close or hand over the source, and run the callbacks."""
+        if not self.is_exhausted:
+            self._hand_over()
         self.buffered, self.is_exhausted = [], True
         try:
-            await self._source.aclose()
+            if self._owns_source:
+                await self._source.aclose()
         finally:
             self._complete(None)
 
     def __del__(self) -> None:
         self._complete(None)
+
+    def _hand_over(self) -> None:
+        if self._handover is None or (usage := self.usage) is None or not usage.estimated:
+            return
+        take_over, filters, callbacks = self._handover
+        rest = ResponseStream(self._source)
+        rest._parser, rest._filters = self._parser, self._filters[:filters]
+        rest.callbacks, self.callbacks = self.callbacks[:callbacks], self.callbacks[callbacks:]
+        self._owns_source = False
+        take_over(rest)
 
     def _take(self) -> bytes:
         self.last_chunk = chunk = b"".join(self.buffered)

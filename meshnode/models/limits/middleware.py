@@ -110,8 +110,9 @@ class _LimitedBackend:
         except InvalidInput as error:
             return _limit_error(str(error))
         request = self._send(call, admission)
-        # Aborting a stream stops the generation, and aborting a free request frees its server.
-        return await (self._limits.abandoned.shield(request) if self._is_paid and not call.stream else request)
+        if not self._is_paid:  # aborting it frees its server, and there is no cost to learn
+            return await request
+        return await self._limits.abandoned.shield(request, is_stream=call.stream)
 
     async def _send(self, call: Call, admission: _Admission | None) -> Answer:
         try:

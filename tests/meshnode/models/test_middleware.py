@@ -244,6 +244,22 @@ def test_caller_timeouts_do_not_open_the_breaker() -> None:
     run(main())
 
 
+@pytest.mark.parametrize("is_hung", [True, False])
+def test_timeout_rejects_the_queue_only_if_the_server_is_hung(is_hung: bool) -> None:
+    async def server(call: Call) -> Answer:
+        await asyncio.sleep(100 if is_hung or call is STREAMED else 3)
+        return Answer(200, b"{}")
+
+    async def main() -> None:
+        backend = with_throttle(with_time_limits(server, first_token_s=10, gap_s=10, total_s=10), 2)
+        outcomes = await asyncio.gather(*map(backend, [STREAMED, *[CALL] * 9]), return_exceptions=True)
+        expected = {MeshTimeout: 2, Overloaded: 8} if is_hung else {MeshTimeout: 1, Answer: 9}
+        assert Counter(map(type, outcomes)) == expected
+        assert now() == pytest.approx(10 if is_hung else 19)
+
+    run(main())
+
+
 def test_broken_streams_open_the_breaker() -> None:
     async def main() -> None:
         def broken() -> Answer:

@@ -29,7 +29,7 @@ from meshnode.models.request_types import Call, Form, Origin, Usage
 from meshnode.node import Node
 from meshnode.programs.tasks.costs import task_costs
 from meshnode.usage import Use
-from tests.meshnode.models.stub import Stub, chunk, completion, events, silence, whole
+from tests.meshnode.models.stub import USAGE, Stub, chunk, completion, events, silence, streamed, whole
 from tests.meshnode.models.test_mesh import mesh
 from tests.waiting import until
 
@@ -90,6 +90,55 @@ async def test_request_of_a_cancelled_caller_is_charged_its_reported_cost(budget
         assert await spent_on(nodes[1].mesh, "r") == Spent(0.004, 2, 18, 4, unconfirmed_usd=0)
 
 
+@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("api_format", ["chat", "messages"])
+async def test_stream_of_a_lost_caller_is_charged_its_reported_cost(api_format: Form, has_started: bool) -> None:
+    gate = asyncio.Event()
+
+    async def slow(request: Any, write: Any) -> None:
+        async def write_when_open(data: bytes) -> None:
+            if not has_started or b"second" in data:
+                await gate.wait()
+            await write(data)
+
+        await streamed("first", "second")(request, write_when_open)
+
+    async def read(node: Node) -> None:
+        request = call(api_format, max_tokens=100, stream=True)
+        response = await node.models.ask(msgspec.structs.replace(request, origin=Origin(run="r")))
+        started.append(node)
+        try:
+            await response.read()
+        finally:
+            await response.aclose()
+
+    started: list[Node] = []
+    model = {"price_input": 0, "price_output": 1000, "price_cached": 0, "budget_usd": 1, "apis": ["chat"]}
+    async with Stub(slow) as stub, mesh({"m": {"base": stub.base, **model}}, {}) as nodes:
+        readers = [asyncio.ensure_future(read(node)) for node in nodes]
+        await until(lambda: stub.in_flight == 2 and len(started) == 2 * has_started)
+        for one in readers:
+            one.cancel()
+        await until(lambda: len(nodes[0].models.limits.abandoned) == 2 and not nodes[0].models.in_flight)
+        gate.set()
+        await until(lambda: not nodes[0].models.limits.abandoned)
+        assert await spent_on(nodes[1].mesh, "r") == Spent(0.004, 2, 18, 4, unconfirmed_usd=0)
+
+
+@pytest.mark.parametrize("prices", [PRICED, {}])
+async def test_abandoned_stream_is_aborted_if_it_is_long_or_free(
+    prices: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(abandoned_requests, "STREAM_FINISH_S", 3600)
+    monkeypatch.setattr(abandoned_requests, "STREAM_FINISH_TOKENS", 5 if prices else 10**6)
+    endless = events(*[chunk("a")] * 10**5, chunk(usage=USAGE), pause_s=0.01)
+    async with Stub(endless) as stub, mesh({"m": {"base": stub.base, **prices}}) as (node,):
+        await (await node.models.ask(call(max_tokens=4000, stream=True))).aclose()
+        await until(lambda: stub.asked[0].gone.is_set() and not node.models.limits.abandoned)
+        if prices:
+            assert (await spent_by_run(node.mesh))[""].unconfirmed_usd == pytest.approx(0.04, rel=0.01)
+
+
 async def test_cached_and_shared_responses_cost_a_task_nothing() -> None:
     prices = {"price_input": 0, "price_output": 1000, "price_cached": 0}
     async with Stub(completion("hello")) as stub, mesh({"m": {"base": stub.base, **prices}}) as (node,):
@@ -103,7 +152,8 @@ async def test_cached_and_shared_responses_cost_a_task_nothing() -> None:
         assert sorted(cost_of(account.uses[0]) for account in accounts) == [0, 0, 0.002]
 
 
-async def test_missing_usage_is_charged_as_reserved() -> None:
+async def test_missing_usage_is_charged_as_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(abandoned_requests, "STREAM_FINISH_S", 0.05)
     queued = whole(200, {"id": "r", "status": "queued", "output": [], "usage": None})
     running_total = events(chunk("a", usage={"prompt_tokens": 9, "completion_tokens": 1}), pause_s=600)
     async with Stub(queued, running_total) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
@@ -112,6 +162,7 @@ async def test_missing_usage_is_charged_as_reserved() -> None:
         response = await node.models.ask(call(max_tokens=4000, stream=True))
         await anext(response.chunks)
         await response.aclose()
+        await until(lambda: not node.models.limits.abandoned)
         assert spent_usd(node) == pytest.approx(0.08, rel=0.01)
 
 
