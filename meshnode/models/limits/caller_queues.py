@@ -6,24 +6,52 @@ Only the first request in each caller's queue competes for quota.
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager
+from itertools import islice
 
 from meshnode.errors import Overloaded
 from meshnode.models.limits.leases import Charge
 
+MAX_BATCH = 64
+
 
 class _Queue:
-    __slots__ = ("head", "lock", "size")
+    """A caller's requests in order, each with the event that wakes it.
 
-    def __init__(self, head: Charge) -> None:
-        self.head = head
-        self.lock = asyncio.Lock()
-        self.size = 0
+    batch: how many are woken when a turn ends. A lock would wake one for each iteration of the event loop, which on a
+    busy node is slower than requests arrive, so the queue would never drain. The batch grows while there is quota.
+    """
 
-    def resize(self, change: int) -> None:
-        self.size += change
-        self.head.behind = max(0, self.size - 1)
+    __slots__ = ("batch", "waiters")
+
+    def __init__(self) -> None:
+        self.waiters: OrderedDict[Charge, asyncio.Event] = OrderedDict()
+        self.batch = 1
+
+    @property
+    def head(self) -> Charge:
+        return next(iter(self.waiters))
+
+    async def wait(self, charge: Charge) -> None:
+        woken = self.waiters[charge] = asyncio.Event()
+        self.head.behind = len(self.waiters) - 1
+        while self.head is not charge:
+            if woken.is_set():  # too early
+                self.batch = 1
+                woken.clear()
+            await woken.wait()
+
+    def remove(self, charge: Charge) -> None:
+        had_turn = self.head is charge
+        del self.waiters[charge]
+        if self.waiters:
+            self.head.behind = len(self.waiters) - 1
+        if had_turn:
+            self.batch = min(MAX_BATCH, self.batch + 1)
+            for woken in islice(self.waiters.values(), self.batch):
+                woken.set()
 
 
 class CallerQueues:
@@ -38,21 +66,16 @@ class CallerQueues:
     @asynccontextmanager
     async def turn(self, caller: Hashable, charge: Charge, timeout_s: float) -> AsyncIterator[None]:
         """Wait behind the caller's earlier requests, and hold up its later ones. Raises Overloaded on timeout."""
-        queue = self._queues.setdefault(caller, _Queue(charge))
-        queue.resize(1)
+        queue = self._queues.setdefault(caller, _Queue())
         try:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await queue.lock.acquire()
+                    await queue.wait(charge)
             except TimeoutError:
                 why = "earlier calls are waiting for a limit; `meshnode models limit` shows which"
                 raise Overloaded(f"no quota within {timeout_s:g} s: {why}", retry_after_s=10.0) from None
-            queue.head, charge.behind = charge, queue.size - 1
-            try:
-                yield
-            finally:
-                queue.lock.release()
+            yield
         finally:
-            queue.resize(-1)
-            if not queue.size:
+            queue.remove(charge)
+            if not queue.waiters:
                 del self._queues[caller]
