@@ -174,8 +174,10 @@ class Answer:
         For a buffered response the call is immediate. Middleware uses this to release resources. The callback must not
         reference the response, or an abandoned response would stay alive.
         """
-        if self._read is None or self._read.is_done:
-            callback(None, self.usage)
+        if self._read is None:
+            callback(None, self._usage)
+        elif self._read.is_done:
+            callback(None, self._read.usage)
         else:
             self._read.callbacks.append(callback)
 

@@ -147,12 +147,11 @@ def reports_error(events: bytes) -> bool:
 
 def embedded_error(body: bytes) -> bytes | None:
     """Return the error that a buffered response reports despite its status, as a JSON error body."""
-    if not any(marker in body for marker in _FAILURE_MARKERS):
-        return None
-    try:
-        return _error_body(_decode_payload(body), body)
-    except UNDECODABLE:
-        return None
+    for marker in _FAILURE_MARKERS:
+        if marker in body:
+            with suppress(*UNDECODABLE):
+                return _error_body(_decode_payload(body), body)
+    return None
 
 
 def is_complete_body(body: bytes) -> bool:

@@ -32,16 +32,18 @@ class AbandonedRequests:
 
     async def shield(self, request: Coroutine[Any, Any, Answer], *, is_stream: bool) -> Answer:
         """Await a request. It continues within the limits above if, once sent, it is cancelled or closed."""
-        task = asyncio.get_running_loop().create_task(request)
+        loop = asyncio.get_running_loop()
+        ended: asyncio.Future[None] = loop.create_future()
+        task = loop.create_task(_signal_end(request, ended))
         try:
-            response = await asyncio.shield(task)
+            await ended
         except asyncio.CancelledError:
             self._add(task, STREAM_FINISH_S if is_stream else FINISH_S)
             if not may_be_billed():
                 task.cancel()
                 await asyncio.wait([task])
             raise
-        if response.body is None:
+        if (response := task.result()).body is None:
             response.chunks.when_abandoned(self._add_stream)
         return response
 
@@ -66,6 +68,15 @@ class AbandonedRequests:
         self._deadlines.pop(task).cancel()
         if not task.cancelled() and task.exception() is None and (response := task.result()) and response.body is None:
             self._add_stream(response.chunks)
+
+
+async def _signal_end(request: Coroutine[Any, Any, Answer], ended: asyncio.Future[None]) -> Answer:
+    """Cheaper than `asyncio.shield`, which takes two more callbacks and another loop iteration for every request."""
+    try:
+        return await request
+    finally:
+        if not ended.done():
+            ended.set_result(None)
 
 
 async def _read_to_usage(stream: ResponseStream) -> None:

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import MeshTimeout
+from meshnode.errors import InvalidInput, MeshTimeout
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.stream_fanout import Fanout, SharedCost
 from meshnode.models.request_types import Answer, Backend, Call, Usage
@@ -70,8 +70,10 @@ def is_repeatable(call: Call) -> bool:
     if call.form in ("embeddings", "rerank"):
         return True
     try:
+        if "temperature" not in call.fields:
+            return False
         request = _sampling(call.options)
-    except UNDECODABLE:
+    except (*UNDECODABLE, InvalidInput):
         return False
     return request.temperature == 0 and not request.background and not request.conversation
 
