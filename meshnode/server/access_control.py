@@ -103,6 +103,7 @@ class AccessControl:
         if gateway is not None:
             await self._handle_gateway(gateway, headers, scope, receive, send)
             return
+        scope["auth"] = self._credentials.keys  # `request.auth`
         try:
             principal = scope["user"] = self._authorize(scope, headers)
         except MeshError as error:

@@ -1,4 +1,4 @@
-// Sign-in for nodes that require a credential for reads. The node sets a read-only session cookie,
+// Sign-in for nodes that require a credential for some or all reads. The node sets a read-only session cookie,
 // so other scripts fetch as usual, and the credential itself is not stored.
 "use strict";
 
@@ -7,13 +7,23 @@ async function checkSession() {
   try {
     const response = await fetch("/sign-in");
     if (response.status === 401) showSignIn();
-    else if (response.ok) showSignOut((await response.json()).actor);
+    if (!response.ok) return;
+    const session = await response.json();
+    if (session.hides_local_runs) offerSignIn();
+    showSignOut(session.actor);
   } catch {
     // Each page reports an unreachable node itself.
   }
 }
 
-function showSignIn() {
+function offerSignIn() {
+  const title = "Sign in with the node's token to also see this machine's runs from outside the mesh";
+  const button = make("button", { id: "offer-sign-in", type: "button", class: "quiet", title }, "Sign in");
+  button.addEventListener("click", () => showSignIn({ isOptional: true }));
+  $("theme").before(button);
+}
+
+function showSignIn({ isOptional = false } = {}) {
   if ($("sign-in")) return;
   const field = make("input", { id: "sign-in-key", type: "password", autocomplete: "current-password", required: "" });
   const error = make("p", { id: "sign-in-error", class: "error", role: "alert" });
@@ -28,8 +38,8 @@ function showSignIn() {
     setText(error, await signIn(field.value.trim()));
   });
   const dialog = make("dialog", { id: "sign-in", "aria-labelledby": "sign-in-title" }, form);
-  dialog.addEventListener("close", () => dialog.showModal());
-  for (const content of document.querySelectorAll("main, footer, .where, #trouble, #link, #sign-out")) content.style.display = "none";
+  dialog.addEventListener("close", () => (isOptional ? dialog.remove() : dialog.showModal()));
+  if (!isOptional) for (const content of document.querySelectorAll("main, footer, .where, #trouble, #link, #sign-out")) content.style.display = "none";
   document.body.append(dialog);
   dialog.showModal();
 }

@@ -20,12 +20,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from meshnode.server.gateway.authentication import has_credential
+from meshnode.server.machine_owner import is_from_owner
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
-
-_PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
 
 
 class RunRoutes:
@@ -48,36 +46,22 @@ class RunRoutes:
 
     async def newest(self, request: Request) -> Response:
         """List the newest runs of the mesh."""
-        return json_response(await self._runs_for(request).newest(dict(request.query_params)))
+        runs = await self._runs_for(request)
+        return json_response(await runs.newest(dict(request.query_params)))
 
     async def _resolve(self, request: Request) -> Response:
-        run, record = await self._runs_for(request).resolve(request.path_params["run"])
+        runs = await self._runs_for(request)
+        run, record = await runs.resolve(request.path_params["run"])
         return json_response({"run": run, "detached": record is not None})
 
     def _handler(self, query: str) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:
             params = {**request.query_params, **request.path_params}
-            runs, node = self._runs_for(request), params.pop("node", "")
+            runs, node = await self._runs_for(request), params.pop("node", "")
             result = await (runs.compare(params, node) if query == "beside" else runs.query(query, params, node))
             return Response(result, media_type="application/json")
 
         return handle
 
-    def _runs_for(self, request: Request) -> MeshRuns:
-        return self._local if _is_from_owner(request) else self._remote
-
-
-def _is_from_owner(request: Request) -> bool:
-    """Return whether a request may see the runs that this machine's user made outside the mesh.
-
-    A proxy makes every client come from this machine. So the sender must also have the node token or, if reads are
-    open, no credential at all and an address instead of a public name in its Host header.
-    """
-    client, server = request.scope.get("client"), request.scope.get("server")
-    is_proxied = any(map(request.headers.get, _PROXY_HEADERS))
-    if is_proxied or not (client and server and client[0] in (server[0], "127.0.0.1", "::1")):
-        return False
-    if request.user is not None:
-        return bool(request.user.is_operator)
-    is_own_name = request.url.hostname in (server[0], "localhost", "127.0.0.1", "::1")
-    return is_own_name and not has_credential(dict(request.scope["headers"]))
+    async def _runs_for(self, request: Request) -> MeshRuns:
+        return self._local if await is_from_owner(request) else self._remote

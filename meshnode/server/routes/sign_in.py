@@ -8,6 +8,7 @@ from starlette.routing import Route
 
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.credentials import SESSION_LIFETIME_S, Credentials, session_cookie_name
+from meshnode.server.machine_owner import is_from_owner, is_from_this_machine
 from meshnode.server.responses import json_response
 
 
@@ -26,8 +27,11 @@ class SignInRoutes:
         ]
 
     async def show(self, request: Request) -> Response:
-        """Return the sender's identity, or null for an anonymous reader."""
-        return json_response({"actor": None if request.user is None else request.user.actor})
+        """Return the sender's identity, or null for an anonymous reader, and whether a sign-in would show more runs."""
+        if request.user is not None:
+            return json_response({"actor": request.user.actor})
+        hides_runs = is_from_this_machine(request) and not await is_from_owner(request)
+        return json_response({"actor": None, **({"hides_local_runs": True} if hides_runs else {})})
 
     async def sign_in(self, request: Request) -> Response:
         """Start a session. A session cannot renew itself."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -208,6 +211,16 @@ async def test_revocation_ends_requests_that_wait_for_a_retry(team: Users) -> No
     assert ((await waiting).status_code, len(team.stub.asked)) == (401, 1)
 
 
+async def get_as_nobody(address: str, path: str) -> bytes:
+    """Send a GET as another Unix user, and return the raw response."""
+    request = f"GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"
+    script = f'exec 3<>/dev/tcp/{address.replace(":", "/")}; printf "$0" >&3; cat <&3'
+    client = await asyncio.to_thread(
+        subprocess.run, ["bash", "-c", script, request], user=65534, cwd="/", capture_output=True, check=True
+    )
+    return client.stdout
+
+
 @pytest.mark.parametrize("http_read", ["token", "open"])
 async def test_loopback_does_not_make_a_client_the_owner(
     team: Users, http_read: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -217,13 +230,25 @@ async def test_loopback_does_not_make_a_client_the_owner(
     store.create_run("qa", settings={"mesh": "another"}, run_id=(run := f"private-{http_read}"))
     store.close()
     node = await team.start("a", http=True, http_read=http_read, http_hosts=("llm.example.com",))
-    reader = await team.add(node, "reader", read=True)
 
     async def sees(key: str | None, host: str) -> bool:
         headers = {"host": host, **({"authorization": f"Bearer {key}"} if key else {})}
         return run in (await team.client.get(f"http://{node.ready['http']}/data/runs", headers=headers)).text
 
+    async def is_offered_sign_in() -> bool:
+        return "hides_local_runs" in (await team.client.get(f"http://{node.ready['http']}/sign-in")).text
+
+    await until(lambda: node.mesh.state.freshness.is_known)
+    assert await sees(None, "localhost") == (http_read == "open"), "a single user's dashboard"
+    assert not await sees(None, "llm.example.com")
+    assert not await is_offered_sign_in()
+    if sys.platform == "linux" and os.geteuid() == 0:
+        response = await get_as_nobody(node.ready["http"], "/data/runs")
+        assert response.startswith(b"HTTP/1.1 200" if http_read == "open" else b"HTTP/1.1 401")
+        assert run.encode() not in response
+
+    reader = await team.add(node, "reader", read=True)
     assert await sees(node.token, "localhost")
-    assert await sees(None, "localhost") == (http_read == "open")
-    for key, host in ((reader, "localhost"), (reader, "llm.example.com"), (None, "llm.example.com")):
+    for key, host in ((reader, "localhost"), (reader, "llm.example.com"), (None, "localhost")):
         assert not await sees(key, host)
+    assert await is_offered_sign_in() == (http_read == "open")
