@@ -13,7 +13,7 @@ ROWS = 20  # rows in the trial table
 
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, and print the result."""
-    from meshnode.cli.run_rows import format_spend
+    from meshnode.cli.run_rows import format_spend, print_program_warnings
     from meshnode.evaluation.conditions import measurement_warnings
 
     write_state(result["state"], out)
@@ -24,6 +24,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         )
     for warning in measurement_warnings(result):
         print_status(f"warning: {warning}")
+    print_program_warnings(result)
     if as_json:
         print_json(result)
         return

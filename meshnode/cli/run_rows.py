@@ -183,6 +183,11 @@ def print_warnings(result: Mapping[str, Any], prefix: str = "") -> None:
         warnings.append(f"{count} rows failed because of a server or the network, not the program; {hint}")
     for warning in filter(None, [*warnings, result.get("save_error")]):
         print_status(f"warning: {prefix}{warning}")
+    print_program_warnings(result)
+
+
+def print_program_warnings(result: Mapping[str, Any]) -> None:
+    """Print how a program behaved differently than it would in one Python process."""
     for warning in filter(is_new_warning, result.get("warnings", ())):  # a node in this process has logged them
         print_status(f"warning: {warning}")
 

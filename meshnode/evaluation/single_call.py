@@ -5,7 +5,7 @@ A call that times out is not retried, because its side effects have already happ
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -69,8 +69,11 @@ async def call_program(
     tags: Mapping[str, str] | None = None,
     timeout_s: float = 120.0,
     user: str = "",
+    on_warning: Callable[[str], None] | None = None,
 ) -> ProgramResponse:
     """Run a program on an eligible node. state: see `state_loading`; by default, the promoted one.
+
+    on_warning: receives each of `EvaluationResult.warnings`.
 
     Raises RemoteError for a program exception (`code` is its type name), and anything that `evaluate` raises. If the
     program did not finish, the RemoteError's `__cause__` is the MeshError that says why.
@@ -95,7 +98,11 @@ async def call_program(
     )
     call = _SingleCall(mesh, program, [fields], settings)
     call.user = user
-    [row] = (await call.run()).results
+    result = await call.run()
+    if on_warning is not None:
+        for warning in result.warnings:
+            on_warning(warning)
+    [row] = result.results
     if row.error is not None:
         raise RemoteError(row.error.message, code=row.error.type) from call.failure
     return ProgramResponse(row.prediction, version, digest, call.app, row.node)

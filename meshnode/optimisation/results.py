@@ -53,6 +53,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     run: the run id, if it was saved.
     save_error: why autosave failed; `run` is then None.
     mixed: the conditions that changed between or during its trials.
+    warnings: those of its trials' `EvaluationResult`s.
     """
 
     state: dict[str, Any]
@@ -71,6 +72,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     spent: Spent | None = None
     mixed: list[str] = []
     held_out: HeldOut | None = None
+    warnings: list[str] = []
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
@@ -98,6 +100,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
             value["failures"] = failures
         if self.mixed:
             value["mixed"] = self.mixed
+        if self.warnings:
+            value["warnings"] = self.warnings
         if not self.complete:
             value["complete"] = False
         return value
