@@ -50,7 +50,19 @@ Examples = Iterable[Mapping[str, Any]]
     help="How many candidates to try [20].",
 )
 @budget_option(description="Stop with the best state so far once the whole run has spent this much on models.")
-@click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from half of DATA.")
+@click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from DATA.")
+@click.option(
+    "--test", metavar="FILE", help="Report the result's score on these examples, which the search never sees."
+)
+@click.option(
+    "--test-share",
+    metavar="F",
+    type=click.FloatRange(0, 0.5, max_open=True),
+    help="Without --test, set this share of DATA aside instead; 0 for none [0.25].",
+)
+@click.option(
+    "--race/--no-race", default=None, help="Drop candidates that trail (the default), or score each on every example."
+)
 @click.option(
     "--demos",
     "max_demos",
@@ -98,6 +110,9 @@ def optimize(
     metric: str,
     columns: tuple[str, ...],
     train: str | None,
+    test: str | None,
+    test_share: float | None,
+    race: bool | None,
     options: tuple[str, ...],
     instructions: Path | None,
     vary: tuple[str, ...],
@@ -132,6 +147,10 @@ def optimize(
     check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url}, notify)
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None
+    testing = precheck_files([test], columns, metric) if test is not None else None
+    # Nodes of earlier releases reject unknown options.
+    newer = {"test": None if testing is None else list(testing.examples), "test_share": test_share, "race": race}
+    settings |= {name: value for name, value in newer.items() if value is not None}
     settings |= {
         "metric": metric,
         "train": training.examples if training is not None else None,
@@ -153,7 +172,7 @@ def optimize(
         return
     settings |= {"runs": url or default_url(), "name": name}
     config = _config(app, seed, key_file, node)
-    inputs = [*found.paths, *(training.paths if training else ())]
+    inputs = [*found.paths, *(path for one in (training, testing) if one for path in one.paths)]
     check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])
     reserve_stdout()
     with found.in_use(), _bar(program, settings["budget"]) as show:

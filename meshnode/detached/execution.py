@@ -23,6 +23,8 @@ from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.evaluation.store.copies import Delta, Part
 from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, State
 from meshnode.mesh import Mesh
+from meshnode.optimisation.history import storable
+from meshnode.optimisation.reserve import detached_budget
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.programs.tasks.run_code import CODE, RunCode, stored_code
 from meshnode.state.variables import Variables
@@ -81,7 +83,9 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
             options |= {"total": spec.total, "keep_results": False, "retry_failed": record.retry_failed}
             result = await engine.evaluate(spec.program, examples, **options)
         else:
+            detached_budget.set(record.budget)
             result = await engine.optimize(spec.program, examples, **options)
+            result = replace(result, trials=storable(result.trials))
     finally:
         runs.close()
     if record.epoch > 1:  # the engine timed only this owner's part

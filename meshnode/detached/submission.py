@@ -82,8 +82,9 @@ class Submitter:
         # The base is stored, because the promotion may be rolled back before a failover.
         base = await default_base(self._mesh, program, None, None) if request.base is None else request.base
         options |= {"base": base, "instructions": list(request.instructions), "variables": request.variables}
-        if request.train is not None:
-            options["train"] = [dict(example) for example in await read_all(request.train)]
+        for name, data in (("train", request.train), ("test", request.test)):
+            if data is not None:
+                options[name] = [dict(example) for example in await read_all(data)]
         stored = _encode(options)
         await self._check_program(program, request.metric, to_json(base) if base else None, request.tags)
         # The request and the examples are validated and hashed in the form that the owner will read.

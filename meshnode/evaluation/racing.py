@@ -22,6 +22,8 @@ FIRST_BATCH = 16
 MIN_BATCH = 8
 GROWTH = 0.25  # a batch adds at least this share of the examples so far
 Z = 1.645
+PRIOR = 2.0  # imagined examples on which two entrants differ fully, so that early agreement proves little
+INDIFFERENCE = 0.005  # of the range of scores; it ends a race between equals
 
 
 class Entrant(NamedTuple):
@@ -51,8 +53,10 @@ def drop_trailing(entrants: Mapping[Any, Entrant], size: int) -> Step:
     seen = min(len(one.scores) for one in entrants.values())
     dropped = []
     if 0 < seen < size:
-        leader = max((one.scores for one in entrants.values()), key=math.fsum)
-        dropped = [key for key, one in entrants.items() if _trails(one.scores, leader, size)]
+        scores = {key: one.scores for key, one in entrants.items()}
+        leader = max(scores, key=lambda key: math.fsum(scores[key]))
+        scale = max(map(max, scores.values())) - min(map(min, scores.values())) or 1.0
+        dropped = [key for key in scores if key != leader and _trails(scores[key], scores[leader], scale, size)]
     remaining = [key for key in entrants if key not in dropped]
     return Step(dict.fromkeys(remaining, next_batch_end(seen, size) if len(remaining) > 1 else size), dropped)
 
@@ -67,12 +71,12 @@ def next_batch_end(seen: int, size: int) -> int:
     return min(size, seen + max(MIN_BATCH, int(GROWTH * seen)) if seen else FIRST_BATCH)
 
 
-def _trails(own: Sequence[float], leader: Sequence[float], size: int) -> bool:
+def _trails(own: Sequence[float], leader: Sequence[float], scale: float, size: int) -> bool:
     count = len(own)
-    deficits = [theirs - mine for mine, theirs in zip(own, leader, strict=True)]
+    deficits = [(theirs - mine) / scale for mine, theirs in zip(own, leader, strict=True)]
     mean = math.fsum(deficits) / count
     variance = math.fsum((one - mean) ** 2 for one in deficits) / count
-    return mean > Z * math.sqrt((variance + 1 / count) / count * (1 - count / size))
+    return mean + INDIFFERENCE > Z * math.sqrt((variance + PRIOR / count) / count * (1 - count / size))
 
 
 def shuffled(size: int, seed: int) -> list[int]:
@@ -83,17 +87,18 @@ def shuffled(size: int, seed: int) -> list[int]:
 class Race(Generic[K]):
     """The state of one race over `size` examples. Ties go to the earlier key.
 
-    dropped: the keys that the rule has dropped, in that order.
+    dropped: the keys that the rule has dropped, in that order. active: those for which it has last requested more.
     """
 
     def __init__(self, keys: Iterable[K], size: int, rule: Rule = drop_trailing) -> None:
         self.size = size
         self.dropped: list[K] = []
+        self.active: list[K] = []
         self._rule = rule
         self._wanted = dict.fromkeys(keys, 0)  # the length of each key's prefix that the rule may see
         self._scores: dict[K, list[float]] = {key: [] for key in self._wanted}
         self._costs: dict[K, list[float | None]] = {key: [] for key in self._wanted}
-        self._is_over = not self._wanted
+        self._is_over = False
 
     def add(self, key: K, scores: Sequence[float], costs: Sequence[float | None] | None = None) -> None:
         """Append results for a key's next examples. Those that are not wanted yet stay hidden until they are."""
@@ -102,7 +107,7 @@ class Race(Generic[K]):
 
     def wanted(self) -> dict[K, range]:
         """Decide as far as the results allow, and return the positions that are needed next; empty at the end."""
-        while not self._is_over:
+        while not self._is_over and self.remaining:
             needed = ((key, range(len(self._scores[key]), end)) for key, end in self._wanted.items())
             if missing := {key: positions for key, positions in needed if positions}:
                 return missing
@@ -111,8 +116,17 @@ class Race(Generic[K]):
             more = {key: min(end, self.size) for key, end in step.wanted.items()}
             more = {key: end for key, end in more.items() if end > self._wanted[key]}
             self._wanted |= more
-            self._is_over = not more
+            self.active, self._is_over = list(more), not more
         return {}
+
+    def withdraw(self, key: K) -> None:
+        """Remove a key that cannot be scored."""
+        del self._wanted[key]
+        self.active = [one for one in self.active if one != key]
+
+    def requested(self, key: K) -> int:
+        """Return how many examples the rule has requested for a key."""
+        return self._wanted[key]
 
     def entrant(self, key: K) -> Entrant:
         """Return a key's results, as far as the rule has requested them."""

@@ -1,9 +1,9 @@
-"""The state that an optimisation starts from when none is given."""
+"""The state that an optimisation starts from when none is given, and the search version of a resumed one."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any
 
 from meshnode.evaluation.promoted_state import EMPTY, promotion_for_run, retained_promotions
@@ -11,7 +11,7 @@ from meshnode.evaluation.state_loading import state_as_object
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.runs import Runs, resolve_run
 from meshnode.mesh import Mesh
-from meshnode.optimisation.history import KIND, load_trials
+from meshnode.optimisation.history import KIND, VERSION, load_trials
 from meshnode.optimisation.search_space import State, digest
 
 
@@ -27,9 +27,23 @@ async def default_base(mesh: Mesh, program: str, run: str | None, runs: Runs | s
     return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
 
 
+async def stored_version(run_id: str, runs: Runs | str | None) -> int:
+    """Return the `Space.version` of a run to resume."""
+
+    def read() -> int:
+        with _opened(runs) as store:
+            return int(resolve_run(store, run_id).settings.get(VERSION, 1))
+
+    return await asyncio.to_thread(read)
+
+
+def _opened(runs: Runs | str | None) -> AbstractContextManager[Runs]:
+    return closing(open_runs(runs or default_url())) if isinstance(runs, str | None) else nullcontext(runs)
+
+
 def _stored_base(run_id: str, runs: Runs | str | None) -> tuple[Any, State | None]:
     """Return the digest of a run's base, and the base itself if a checkpoint has it."""
-    with closing(open_runs(runs or default_url())) if isinstance(runs, str | None) else nullcontext(runs) as store:
+    with _opened(runs) as store:
         run = resolve_run(store, run_id)
         trials = load_trials(store, run.run_id) if run.kind == KIND else []
         return run.settings.get("base"), trials[0].candidate.state if trials else None

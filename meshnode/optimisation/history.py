@@ -14,21 +14,22 @@ import asyncio
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
-from meshnode.evaluation.journal import Journal, RunJournal
-from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.store.runs import RunReader, State
-from meshnode.evaluation.store.trial_rows import TrialRows
-from meshnode.evaluation.stored_row import to_row
+from meshnode.optimisation.results import HeldOut
 from meshnode.optimisation.search_space import Trial, best_of
 
 KIND = "optimisation"
+VERSION = "search_version"  # the setting that stores `Space.version`
+MAX_STORED_SCORES = 100_000
 
 _encode = msgspec.json.Encoder().encode
+_outcome = attrgetter("score", "examples", "failed")
 _decode = msgspec.json.Decoder(list[Trial]).decode
 
 
@@ -46,55 +47,50 @@ class History:
         self._runs = run.store
         self._run = run
         self._every = every
-        self._recorded = set(scores)  # trials whose score is stored
+        self._recorded = scores
         self._best = max(scores.values(), default=-1.0)
-        self._checkpointed = len(self.known)
+        self._stored = dict(self.known)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
 
-    def journal(self, number: int) -> Journal:
-        """Return the journal for a trial's rows."""
-        return RunJournal(self._run, number)
-
-    async def rows_with_conditions(self, number: int) -> list[Row]:
-        """Return a stored trial's first row, and the others that record conditions."""
-
-        def read() -> list[Row]:
-            rows = (to_row(one, with_prediction=False) for one in TrialRows(self.run_id, number).rows(self._runs))
-            return [row for row in rows if row.facts or not row.index]
-
-        return await asyncio.get_running_loop().run_in_executor(self._thread, read)
-
     async def add(self, trial: Trial, done: Sequence[Trial]) -> None:
-        """Record a finished trial. `done` lists all finished trials, including this one."""
+        """Record a finished trial, or a new result for one. `done` lists all finished trials, including this one."""
         await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._add, trial, list(done)))
 
-    async def replace(self, trial: Trial, done: Sequence[Trial]) -> None:
-        """Record a new result for a finished trial, and checkpoint it."""
-        self._recorded.discard(trial.number)
-        self._checkpointed = -self._every
-        await self.add(trial, done)
+    async def add_scores(self, trials: Sequence[Trial]) -> None:
+        """Record the scores that `add` left out: those of dropped trials are final only once their race has ended."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._add_scores, trials)
 
-    async def end(self, state: State, done: Sequence[Trial], mixed: Sequence[str] = ()) -> None:
+    async def end(
+        self, state: State, done: Sequence[Trial], mixed: Sequence[str] = (), held_out: HeldOut | None = None
+    ) -> None:
         """Checkpoint the finished trials and record the run's final state."""
-        await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._end, state, list(done), mixed))
+        end = partial(self._end, state, list(done), mixed, held_out)
+        await asyncio.get_running_loop().run_in_executor(self._thread, end)
         self._thread.shutdown(wait=False)
 
     def _add(self, trial: Trial, done: list[Trial]) -> None:
-        if trial.is_scored and trial.number not in self._recorded:
-            self._recorded.add(trial.number)
-            self._runs.append_metric(self.run_id, "score", trial.score, step=trial.number)
-            if trial.score > self._best:
-                self._best = trial.score
-                self._runs.append_metric(self.run_id, "best", trial.score, step=trial.number)
-        if len(done) >= self._checkpointed + self._every:
+        if not trial.dropped:
+            self._add_scores([trial])
+        stored = self._stored.get(trial.number)
+        has_changed = stored is not None and _outcome(stored) != _outcome(trial)
+        if has_changed or len(done) >= len(self._stored) + self._every:
             self._checkpoint(done)
 
-    def _checkpoint(self, done: list[Trial]) -> None:
-        self._runs.checkpoint(self.run_id, len(done), _encode(done))
-        self._checkpointed = len(done)
+    def _add_scores(self, trials: Sequence[Trial]) -> None:
+        for trial in trials:
+            if trial.is_scored and self._recorded.get(trial.number) != trial.score:
+                self._recorded[trial.number] = trial.score
+                self._runs.append_metric(self.run_id, "score", trial.score, step=trial.number)
+                if trial.score > self._best and not trial.dropped:
+                    self._best = trial.score
+                    self._runs.append_metric(self.run_id, "best", trial.score, step=trial.number)
 
-    def _end(self, state: State, done: list[Trial], mixed: Sequence[str]) -> None:
-        if len(done) > self._checkpointed:
+    def _checkpoint(self, done: list[Trial]) -> None:
+        self._stored |= {trial.number: trial for trial in done}
+        self._runs.checkpoint(self.run_id, len(self._stored), _encode(storable(list(self._stored.values()))))
+
+    def _end(self, state: State, done: list[Trial], mixed: Sequence[str], held_out: HeldOut | None) -> None:
+        if any(trial.number not in self._stored for trial in done):
             self._checkpoint(done)
         summary: dict[str, Any] | None = None
         if done:
@@ -103,7 +99,15 @@ class History:
             summary = {"score": best.score, "base_score": base, "best": best.number, "trials": len(done)}
             summary["state"] = best.candidate.state
             summary |= {"mixed": list(mixed)} if mixed else {}
+            summary |= {} if held_out is None else {"held_out": msgspec.to_builtins(held_out)}
         self._run.end(state, summary)
+
+
+def storable(trials: list[Trial]) -> list[Trial]:
+    """Leave out the per-example scores if there are too many for one message. The run's rows have them too."""
+    if sum(len(trial.scores) for trial in trials) <= MAX_STORED_SCORES:
+        return trials
+    return [msgspec.structs.replace(trial, scores={}) for trial in trials]
 
 
 def load_trials(runs: RunReader, run_id: str) -> list[Trial]:

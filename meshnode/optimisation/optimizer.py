@@ -1,47 +1,52 @@
-"""Runs a search strategy on a mesh: evaluates its candidates, feeds back the scores, and returns the best state.
+"""Runs a search strategy on a mesh: races its candidates, feeds back the scores, and tests the best state.
 
-strategy -> candidates -> evaluations (`parallel` at a time, rate limited) -> trials -> strategy
-                                      |-> history: rows, scores, checkpoints
+strategy -> candidates -> race with the best so far -> trials -> strategy ... -> held-out test
+                            |-> history: rows, scores, checkpoints
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import replace
-from functools import partial
+import inspect
+import math
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, Unpack
 from uuid import uuid4
 
 import msgspec
+from msgspec.structs import replace
 
 from meshnode.core.legacy_errors import reason_of
-from meshnode.core.serialization import pack
 from meshnode.core.task_context import scored_run
-from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
+from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.budget import account_of_run, within_budget
-from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
-from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples
-from meshnode.evaluation.outage_handler import GoodExample, GoodExamples
 from meshnode.evaluation.pinning import PINNED, Pins
-from meshnode.evaluation.results import EvaluationResult, Row, Spent, plain
-from meshnode.evaluation.run_writer import open_run
-from meshnode.evaluation.scheduler.eligible_nodes import can_run
-from meshnode.evaluation.scheduler.plan import SchedulerLimits
+from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
+from meshnode.evaluation.racing import Race, Rule, drop_trailing, score_all, shuffled
+from meshnode.evaluation.run_writer import OpenRun, open_run
+from meshnode.evaluation.store.trial_rows import TEST_TRIALS
 from meshnode.mesh import Mesh
+from meshnode.optimisation import held_out, trial_progress
 from meshnode.optimisation.history import History
-from meshnode.optimisation.lanes import Lanes, in_prompt_order, lanes_for
 from meshnode.optimisation.options import OptimizeOptions
-from meshnode.optimisation.rate_limiter import RunRateLimiter
-from meshnode.optimisation.request import OptimisationRequest, optimisation_request, prepare
-from meshnode.optimisation.results import OptimisationProgress, OptimisationResult, best_state
-from meshnode.optimisation.running_trials import RunningTrials
-from meshnode.optimisation.search_space import Candidate, Space, Trial, best_of, digest
-from meshnode.optimisation.strategies import Strategy
+from meshnode.optimisation.request import OptimisationRequest, PreparedSearch, optimisation_request, prepare
+from meshnode.optimisation.reserve import Reserve, detached_budget
+from meshnode.optimisation.results import (
+    HeldOut,
+    OptimisationProgress,
+    OptimisationResult,
+    best_state,
+    merge_failures,
+)
+from meshnode.optimisation.search_space import Candidate, Trial, best_of, digest
+from meshnode.optimisation.trial_runner import TrialRunner
 from meshnode.recovery import Reason, Severity, category_of_name
+
+HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
+REPORT_EVERY_S = 0.5  # while trials run
 
 
 async def optimize(
@@ -63,97 +68,319 @@ async def run_optimisation(
         pinned = (search.run.settings if run is None else run.run.settings).get(PINNED)
         if pins and request.pin_variables and pinned is None:
             pinned = await pins.variables()
-        optimizer = Optimizer(mesh, program, search.examples, search.space, request, history, pinned=pinned)
-        result = await optimizer.run(search.strategy)
+        result = await Optimizer(mesh, program, search, request, run, history, pinned).run()
     if run is not None and run.save_error:
-        return msgspec.structs.replace(result, run=None, save_error=run.save_error)
+        return replace(result, run=None, save_error=run.save_error)
     return result
 
 
-HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
-
-
 class Optimizer:
-    """A single-use optimisation. `done` holds the finished trials in completion order."""
+    """A single-use optimisation. `done` holds the finished trials by number."""
 
     def __init__(
         self,
         mesh: Mesh,
         program: str,
-        examples: Sequence[Mapping[str, Any]],
-        space: Space,
-        plan: OptimisationRequest,
-        history: History | None = None,
-        *,
-        pinned: Mapping[str, Any] | None = None,
+        search: PreparedSearch,
+        request: OptimisationRequest,
+        run: OpenRun | None,
+        history: History | None,
+        pinned: Mapping[str, Any] | None,
     ) -> None:
-        self._pinned = pinned
-        self._conditions = Conditions()  # of all trials
-        self._mesh = mesh
-        self._program = program
-        self._examples = examples
-        self._space = space
-        self._plan = plan
-        self._history = history
-        self._on_progress = plan.on_progress
-        self._pace = RunRateLimiter(plan.rate) if plan.rate is not None else None
-        self._scores: dict[str, Trial] = {}  # by the state's digest
-        self._good_examples = GoodExamples()
-        self._evaluated = 0
-        self._running = RunningTrials(self._report)
-        self._run_id = uuid4().hex if history is None else history.run_id  # one account for all trials
-        self._spent: Spent | None = None
+        self._mesh, self._program, self._request, self._history = mesh, program, request, history
+        self._space, self._strategy, self._test = search.space, search.strategy, search.test
+        self._max_trials = search.max_trials
+        self._known = {} if history is None else history.known
+        self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
+        self._runner = TrialRunner(mesh, program, request, run, self._run_id, pinned, self._report_soon)
+        size = len(self._space.examples)
+        races = request.race and self._space.version > 1 and getattr(self._strategy, "races", True)
+        self._rule: Rule = getattr(self._strategy, "rule", drop_trailing) if races else score_all
+        self._order = shuffled(size, request.seed) if races else range(size)
+        self._reserve = Reserve(self._run_id, request.budget_usd or detached_budget.get(), len(self._test))
+        self._by_state: dict[str, Trial] = {}
+        self._best_rows: BatchedEvaluation | None = None
+        self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
         self._budget_error: BudgetUsedUp | None = None
-        self._started = asyncio.get_running_loop().time()
-        self.done: list[Trial] = []
+        self._held_out: HeldOut | None = None
+        self._is_testing = False
+        self._clock = asyncio.get_running_loop().time
+        self._started, self._reported_at = self._clock(), -math.inf
+        self.done: dict[int, Trial] = {}
 
-    async def run(self, strategy: Strategy) -> OptimisationResult:
+    async def run(self) -> OptimisationResult:
         """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
         state: Any = "failed"
+        token = scored_run.set(self._run_id)  # the tasks of its evaluations and the metric's threads copy the context
         try:
-            async with within_budget(self._mesh, self._run_id, self._plan.budget_usd):
-                await self._search(strategy)
+            async with within_budget(self._mesh, self._run_id, self._request.budget_usd):
+                for phase in (self._search, self._test_best):
+                    try:
+                        await phase()
+                    except BudgetUsedUp as error:
+                        self._budget_error = error
+                        if not self._is_own(error):
+                            break
             state = "done" if self._budget_error is None else "stopped"
         except asyncio.CancelledError:
             state = "stopped"
             raise
         finally:
+            scored_run.reset(token)
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
-                await asyncio.shield(self._history.end(state, self.done if self._has_base() else [], self._mixed()))
-        if (error := self._budget_error) is not None:
-            is_own = self._plan.budget_usd is not None and account_of_run(self._run_id) in str(error)
-            if not (is_own and self._has_base()):
-                raise error
-        return self.result()
+                done = self._trials() if 0 in self.done else []
+                await asyncio.shield(self._history.end(state, done, self._runner.mixed(), self._held_out))
+        if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
+            raise stop
+        return self._result()
 
-    async def _search(self, strategy: Strategy) -> None:
+    def _is_own(self, error: BudgetUsedUp) -> bool:
+        """Whether the run's own budget ended it, and there is a result."""
+        return 0 in self.done and account_of_run(self._run_id) in str(error)
+
+    async def _search(self) -> None:
         candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
         while candidates:
-            trials = await self._try_all(candidates)
-            if self._budget_error is not None:
-                return
-            strategy.learn(trials)
-            candidates = list(strategy.propose())[: self._plan.max_trials - len(self.done)]
-        if self._plan.wait_out_outages:  # otherwise the caller sees the failed trials in the result
-            self._require_success()
+            self._strategy.learn(await self._try_all(dict(enumerate(candidates, len(self.done)))))
+            if len(self.done) >= self._max_trials:
+                break
+            proposed: Any = self._strategy.propose()
+            candidates = list(await proposed if inspect.isawaitable(proposed) else proposed)
+            candidates = candidates[: self._max_trials - len(self.done)]
+        if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
+            self._require_success(self._trials())
             await self._repeat_early_failures()
+
+    async def _try_all(self, candidates: Mapping[int, Candidate]) -> list[Trial]:
+        """Return the trials of one proposal. A state runs only once."""
+        fresh: dict[str, int] = {}
+        for number, candidate in candidates.items():
+            key = digest(candidate.state)
+            if number in self._known and digest(self._known[number].candidate.state) != key:
+                raise InvalidInput(
+                    f"trial {number} of this run had a different state: its strategy has changed; start a new run"
+                )
+            if not candidate.collect and key not in self._by_state:
+                fresh.setdefault(key, number)
+        limit = asyncio.Semaphore(self._request.parallel or MIN_LANES)
+        await _run_all(self._collect(number, one, limit) for number, one in candidates.items() if one.collect)
+        await self._race({number: candidates[number] for number in fresh.values()})
+        self._by_state |= {key: self.done[number] for key, number in fresh.items()}
+        for number, candidate in candidates.items():
+            if number not in self.done:
+                await self._finish(_repeat(number, candidate, self._by_state[digest(candidate.state)]))
+        if self._history is not None:
+            await self._history.add_scores([self.done[number] for number in candidates])
+        return [self.done[number] for number in candidates]
+
+    async def _collect(self, number: int, candidate: Candidate, limit: asyncio.Semaphore) -> None:
+        async with limit, self._opened({number: candidate}) as evaluations:
+            if number not in self.done:
+                await self._finish(await self._run_in_full(number, candidate, evaluations[number]))
+
+    async def _race(self, candidates: Mapping[int, Candidate]) -> None:
+        """Finish the trials of distinct states. Raises BudgetUsedUp if some remain."""
+        if self._reserve.budget_usd is None:  # otherwise the candidates tried before it runs out would all be alike
+            candidates = dict(sorted(candidates.items(), key=lambda one: _prompt_prefix(one[1])))
+        rule = self._rule if self.done else score_all
+        rivals = {best_of(self._trials()).number: self._best_rows} if self._best_rows is not None else {}
+        async with self._opened(candidates) as own:
+            entrants = rivals | {number: one for number, one in own.items() if not self._is_unbuilt(number)}
+            if not all(number in self.done for number in candidates):
+                try:
+                    await self._run_race(Race(sorted(entrants), len(self._order), rule), entrants)
+                except BudgetUsedUp:
+                    await self._cap_dropped(entrants)
+                    raise
+                await self._cap_dropped(entrants)
+        if candidates:
+            best = best_of(self._trials())
+            self._best_rows = entrants.get(best.number) if best.scores else None
+
+    async def _run_race(self, race: Race[int], entrants: Mapping[int, BatchedEvaluation]) -> None:
+        is_racing = self._rule is not score_all and bool(self.done)
+
+        def can_afford(rows: int, in_flight: int) -> bool:
+            leader = entrants[race.leader] if is_racing else None
+            return not self.done or self._reserve.allows(rows, in_flight, self._runner.spent, entrants.values(), leader)
+
+        runner = RaceRunner(
+            race,
+            entrants,
+            self._order,
+            self._runner.slots,
+            parallel=self._request.parallel,
+            runs_ahead=self._request.rate is None and self._rule is drop_trailing,
+            can_afford=can_afford,
+        )
+        async with aclosing(runner.steps()) as steps:
+            async for _ in steps:
+                await self._finish_decided(race, runner.unbuilt)
+        if race.wanted():
+            if is_racing and (leader := race.leader) in self._running and entrants[leader].rows:
+                await self._finish(await self._run_in_full(leader, *self._running[leader]))  # the reserve pays for it
+            if self._running:
+                raise self._reserve.error()
+
+    async def _finish_decided(self, race: Race[int], unbuilt: Mapping[int, AppError]) -> None:
+        is_over, remaining = not race.wanted(), set(race.remaining)
+        for number, (candidate, evaluation) in sorted(self._running.items()):
+            if number in unbuilt:
+                await self._finish(self._unbuilt(number, candidate, len(self._order), unbuilt[number]))
+            elif is_over or number not in remaining or len(race.entrant(number).scores) == race.size:
+                await self._finish(
+                    self._runner.trial(number, candidate, evaluation, self._order[: race.requested(number)])
+                )
+        self._give_up_if_hopeless()
+
+    async def _cap_dropped(self, numbers: Iterable[int]) -> None:
+        """Keep a lucky first batch from outranking the winner, for strategies and readers that only compare scores."""
+        trials = [self.done[number] for number in numbers if number in self.done]
+        top = max((trial.score for trial in trials if not trial.dropped), default=0.0)
+        for trial in trials:
+            if trial.dropped and trial.score >= top and trial.score:
+                await self._finish(replace(trial, score=round(top - 0.01, 2) if top else 0.0))
+
+    @asynccontextmanager
+    async def _opened(self, candidates: Mapping[int, Candidate]) -> AsyncIterator[dict[int, BatchedEvaluation]]:
+        """Open the candidates' evaluations, and take over the trials that a resumed run has finished."""
+        evaluations: dict[int, BatchedEvaluation] = {}
+        # A race that has ended is not replayed. In one that has not, a dropped trial may get further this time.
+        has_ended = all(number in self._known for number in candidates)
+        try:
+            for number, candidate in candidates.items():
+                known = self._known.get(number)
+                evaluation = evaluations[number] = await self._runner.open(
+                    number,
+                    candidate.state,
+                    [self._space.demos[index] for index in candidate.collect] or self._space.examples,
+                    is_final=known is not None,
+                    keep_results=bool(candidate.collect),
+                )
+                if known is None or (known.dropped and not has_ended):
+                    self._running[number] = candidate, evaluation
+                else:
+                    await self._finish(self._restored(known, evaluation))
+            yield evaluations
+        finally:
+            for number, evaluation in evaluations.items():
+                self._running.pop(number, None)
+                self._runner.close(evaluation)
+
+    def _restored(self, known: Trial, evaluation: BatchedEvaluation) -> Trial:
+        """Add the per-example results that the checkpoint of an earlier release, or a very large one, leaves out."""
+        indexes = self._order[: known.examples]
+        if known.scores or not known.is_scored or not all(index in evaluation.rows for index in indexes):
+            return known
+        rebuilt = self._runner.trial(known.number, known.candidate, evaluation, indexes)
+        return replace(known, scores=rebuilt.scores, feedback=rebuilt.feedback, cost_usd=rebuilt.cost_usd)
+
+    def _is_unbuilt(self, number: int) -> bool:
+        return number in self.done and not self.done[number].scores
+
+    async def _run_in_full(self, number: int, candidate: Candidate, evaluation: BatchedEvaluation) -> Trial:
+        indexes = range(len(evaluation.examples))
+        try:
+            await evaluation.run(indexes)
+        except AppError as error:
+            return self._unbuilt(number, candidate, len(indexes), error)
+        return self._runner.trial(number, candidate, evaluation, indexes)
+
+    def _unbuilt(self, number: int, candidate: Candidate, examples: int, error: AppError) -> Trial:
+        """Return the trial of a state with which the program cannot be built, unless no other state would do."""
+        if number == 0:
+            raise error
+        if reason_of(error) == Reason.TAKES_NO_STATE and not self._may_select_model():
+            raise InvalidInput(
+                f"program {self._program!r} takes no state, so there is nowhere to put demos or instructions: give "
+                "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
+            ) from None
+        return Trial(
+            number=number, candidate=candidate, score=0.0, examples=examples, failed=examples, error=str(error)
+        )
+
+    async def _finish(self, trial: Trial) -> None:
+        is_new = trial.number not in self._known
+        if trial.number == 0 and is_new and trial.failed == trial.examples and self._is_setup_error(trial.error):
+            raise MeshError(
+                f"each example failed for a reason that no candidate can change: {trial.error}; fix it and start again"
+            )
+        self._running.pop(trial.number, None)
+        self.done[trial.number] = trial
+        if self._history is not None:
+            await self._history.add(trial, self._trials())
+        self._report()
+
+    def _may_select_model(self) -> bool:
+        """Whether a candidate may select another model than the base, which may work where that one fails."""
+        return bool(set(self._space.axes) - {"demos", "instructions"})
+
+    def _is_setup_error(self, error: str) -> bool:
+        """Return whether the error concerns a key, model or file, and no candidate could select another."""
+        return not self._may_select_model() and category_of_name(error.partition(":")[0]).severity is Severity.ERROR
+
+    def _give_up_if_hopeless(self) -> None:
+        if not self._may_select_model() and all(trial.failed == trial.examples for trial in self.done.values()):
+            running = self._running.items()
+            started = [self._runner.trial(number, one, rows, rows.rows) for number, (one, rows) in running if rows.rows]
+            if len(trials := [*self._trials(), *started]) >= HOPELESS_TRIALS:
+                self._require_success(trials)
+
+    def _require_success(self, trials: Sequence[Trial]) -> None:
+        """Raise MeshError if every example of these trials has failed."""
+        if all(trial.failed == trial.examples for trial in trials):
+            why = next((trial.error for trial in trials if trial.error), "")
+            raise MeshError(f"no example succeeded with any of {len(trials)} candidates: {why}; fix it and start again")
 
     async def _repeat_early_failures(self) -> None:
         """Try again the trials that failed entirely before any success, when no probe could reveal an outage."""
-        for trial in sorted(self.done, key=lambda one: one.number):
+        for trial in self._trials():
             if trial.failed < trial.examples:
                 return
-            # A task of its own, like every trial, because it sets a context variable.
-            again = await asyncio.create_task(self._evaluate(trial.number, trial.candidate, 0, is_retry=True))
-            if again is not None and again.failed < trial.failed:
-                self.done[self.done.index(trial)] = again
-                if self._history is not None:
-                    await self._history.replace(again, self.done)
+            candidate = trial.candidate
+            examples = [self._space.demos[index] for index in candidate.collect] or self._space.examples
+            options = {"retry_failed": True, "keep_results": bool(candidate.collect)}
+            evaluation = await self._runner.open(trial.number, candidate.state, examples, is_final=False, **options)
+            try:
+                again = await self._run_in_full(trial.number, candidate, evaluation)
+            finally:
+                self._runner.close(evaluation)
+            if again.failed < again.examples:
+                await self._finish(again)
 
-    def result(self) -> OptimisationResult:
-        """Return the result so far. Requires the base trial to have finished."""
-        trials = sorted(self.done, key=lambda trial: trial.number)
+    async def _test_best(self) -> None:
+        """Run the base and the best state on the test examples. If the budget ends, the finished pairs count."""
+        if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
+            return
+        self._is_testing = True
+        best, order = best_of(self._trials()).number, shuffled(len(self._test), self._request.seed)
+        evaluations = {
+            number: await self._runner.open(TEST_TRIALS + number, self.done[number].candidate.state, self._test)
+            for number in dict.fromkeys((0, best))
+        }
+        runner = RaceRunner(
+            Race(evaluations, len(order), score_all),
+            evaluations,
+            order,
+            self._runner.slots,
+            parallel=self._request.parallel,
+        )
+        try:
+            async with aclosing(runner.steps()) as steps:
+                async for _ in steps:
+                    if runner.unbuilt:
+                        return
+        finally:
+            for evaluation in evaluations.values():
+                self._runner.close(evaluation)
+            self._held_out = held_out.measure(self._test, evaluations[0].rows, evaluations[best].rows)
+
+    def _trials(self) -> list[Trial]:
+        return [self.done[number] for number in sorted(self.done)]
+
+    def _result(self) -> OptimisationResult:
+        trials = self._trials()
         best = best_of(trials)
         return OptimisationResult(
             state=best.candidate.state,
@@ -161,205 +388,65 @@ class Optimizer:
             base_score=trials[0].score,
             best=best.number,
             trials=trials,
-            strategy=self._plan.strategy,
+            strategy=self._request.strategy,
             train=len(self._space.demos),
-            examples=len(self._examples),
-            evaluated=self._evaluated,
-            seconds=asyncio.get_running_loop().time() - self._started,
-            run=None if self._history is None else self._history.run_id,
+            examples=len(self._space.examples),
+            evaluated=self._runner.evaluated,
+            seconds=self._clock() - self._started,
+            run=None if self._history is None else self._run_id,
             complete=self._budget_error is None,
-            spent=self._spent,
-            mixed=self._mixed(),
+            spent=self._runner.spent,
+            mixed=self._runner.mixed(),
+            held_out=self._held_out,
         )
 
-    def _mixed(self) -> list[str]:
-        return mixed(self._conditions.describe())
-
-    def _note(self, row: Row, candidate: Candidate) -> None:
-        """Record a row's conditions, except the variables that its candidate sets."""
-        own = candidate.state.get("variables") or ()
-        facts = (UNRECORDED,) if row.facts is None else row.facts
-        self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
-
-    async def _try_all(self, candidates: Sequence[Candidate]) -> list[Trial]:
-        plan, numbered = self._plan, list(enumerate(candidates, len(self.done)))
-        if plan.budget_usd is None:  # otherwise the candidates tried before it runs out would all be alike
-            numbered = in_prompt_order(numbered)
-        slots = sum(member.slots for member in self._mesh.members() if can_run(member, self._program, plan.tags))
-        lanes = Lanes(plan.parallel or lanes_for(slots, len(self._examples)))
-        async with _group() as group:
-            tasks = {number: group.create_task(self._try(number, candidate, lanes)) for number, candidate in numbered}
-        return [trial for number in sorted(tasks) if (trial := tasks[number].result()) is not None]
-
-    async def _try(self, number: int, candidate: Candidate, lanes: Lanes) -> Trial | None:
-        """Return the finished trial, or None if a budget was used up first."""
-        key = digest(candidate.state)
-        trial = self._known(number, key)
-        if trial is not None and self._history is not None:
-            for row in await self._history.rows_with_conditions(number):
-                self._note(row, candidate)
-                if row.error is None and not self._good_examples:
-                    example = self._examples_of(candidate)[row.index]
-                    self._good_examples.append(GoodExample(example, pack(dict(example)), _state_of(candidate), None))
-        if trial is None:
-            async with lanes.take(key) as lane:
-                same = None if candidate.collect else self._scores.get(key)
-                trial = (
-                    await self._evaluate(number, candidate, lane) if same is None else _repeat(number, candidate, same)
-                )
-        if trial is None:
-            return None
-        if trial.is_scored:
-            self._scores.setdefault(key, trial)
-        self.done.append(trial)
-        is_due = len(self.done) == HOPELESS_TRIALS
-        if self._history is not None:
-            await self._history.add(trial, self.done)
-        self._report()
-        if is_due and not self._space.variables:  # a variable may select a model that works
-            self._require_success()
-        return trial
-
-    def _known(self, number: int, key: str) -> Trial | None:
-        known = None if self._history is None else self._history.known.get(number)
-        if known is not None and digest(known.candidate.state) != key:
-            raise InvalidInput(
-                f"trial {number} of this run had a different state: its strategy has changed; start a new run"
-            )
-        return known
-
-    async def _evaluate(self, number: int, candidate: Candidate, lane: int, *, is_retry: bool = False) -> Trial | None:
-        if self._budget_error is not None:
-            return None
-        plan = self._plan
-        over = self._examples_of(candidate)
-        settings = Settings(
-            metric=plan.metric,
-            distributed=plan.distributed,
-            state=_state_of(candidate),
-            pinned=self._pinned,
-            tags=plan.tags,
-            task_timeout_s=plan.task_timeout_s,
-            retry_timeouts=False,
-            # Earlier releases stored the rows whose judge in this process ran out of budget as failed.
-            retry_failed=is_retry or callable(plan.metric),
-            wait_out_outages=plan.wait_out_outages,
-            keep_results=bool(candidate.collect),
-            run_id=self._run_id,
-            # Hedged requests would waste the rate limit.
-            limits=SchedulerLimits() if self._pace is None else replace(SchedulerLimits(), hedge_factor=0.0),
-            seed=plan.seed + number,  # with one seed, concurrent candidates would all pick the same nodes
-            pace=self._pace,
-            lane=lane,
-            good_examples=self._good_examples,
-        )
-        journal = None if self._history is None else self._history.journal(number)
-        failures: list[Row] = []
-        scored_run.set(self._run_id)  # each trial is a task with its own context, which the metric's threads copy
-
-        def on_row(row: Row) -> None:
-            self._note(row, candidate)
-            if row.error is not None and not failures:
-                failures.append(row)
-
-        watch = partial(self._running.update, number) if plan.wait_out_outages else None
-        evaluation = Evaluation(
-            self._mesh, self._program, over, settings, on_row=on_row, on_progress=watch, run=journal
-        )
-        try:
-            result = await evaluation.run()
-        except BudgetUsedUp as error:  # not raised yet, so that other trials keep the rows that they paid for
-            self._budget_error = error
-            return None
-        except AppError as error:
-            if number == 0:
-                raise
-            if reason_of(error) == Reason.TAKES_NO_STATE and not self._space.variables:  # no candidate will do better
-                raise InvalidInput(
-                    f"program {self._program!r} takes no state, so there is nowhere to put demos or instructions: give "
-                    "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
-                ) from None
-            # The program cannot be built with this state: fail this trial only.
-            return Trial(
-                number=number, candidate=candidate, score=0.0, examples=len(over), failed=len(over), error=str(error)
-            )
-        finally:
-            self._spent = evaluation.result().spent or self._spent
-            self._running.remove(number)
-        self._evaluated += result.examples - result.resumed
-        why = failures[0].error if failures else None
-        description = f"{why.type}: {why.message}" if why is not None else ""
-        if why is not None and number == 0 and result.failed == result.examples and self._is_setup_error(why.type):
-            raise MeshError(
-                f"each example failed for a reason that no candidate can change: {description}; fix it and start again"
-            )
-        return Trial(
-            number=number,
-            candidate=candidate,
-            score=result.score,
-            examples=result.examples,
-            failed=result.failed,
-            demos=self._solved(over, result) if candidate.collect else [],
-            error=description,
-            failures=result.failures,
-        )
-
-    def _examples_of(self, candidate: Candidate) -> Sequence[Mapping[str, Any]]:
-        return [self._space.demos[index] for index in candidate.collect] if candidate.collect else self._examples
-
-    def _require_success(self) -> None:
-        """Raise MeshError if every example of every trial so far has failed."""
-        if all(trial.failed == trial.examples for trial in self.done):
-            why = next((trial.error for trial in self.done if trial.error), "")
-            raise MeshError(
-                f"no example succeeded with any of {len(self.done)} candidates: {why}; fix it and start again"
-            )
-
-    def _is_setup_error(self, error: str) -> bool:
-        """Return whether the error concerns a key, model or file, and no variable could select another."""
-        return not self._space.variables and category_of_name(error).severity is Severity.ERROR
-
-    def _solved(self, over: Sequence[Mapping[str, Any]], result: EvaluationResult) -> list[dict[str, Any]]:
-        return [
-            plain({**over[row.index], **row.prediction})
-            for row in result.results
-            if row.error is None and row.score >= self._plan.threshold and isinstance(row.prediction, Mapping)
-        ]
-
-    def _has_base(self) -> bool:
-        return any(trial.number == 0 for trial in self.done)
+    def _report_soon(self) -> None:
+        if self._clock() - self._reported_at >= REPORT_EVERY_S:
+            self._report()
 
     def _report(self) -> None:
-        best = best_state(self.done)
-        if self._on_progress is not None and (best is not None or self._plan.wait_out_outages):
-            progress = OptimisationProgress(
-                done=len(self.done),
-                budget=self._plan.max_trials,
-                best=0 if best is None else best.best,
-                score=0.0 if best is None else best.score,
-                base_score=0.0 if best is None else best.base_score,
-                evaluated=self._evaluated,
-                seconds=asyncio.get_running_loop().time() - self._started,
-                run=None if self._history is None else self._history.run_id,
-                spent=self._spent,
-            )
-            self._on_progress(self._running.add_to(progress, self.done))
+        if self._request.on_progress is None or not (0 in self.done or self._request.wait_out_outages):
+            return
+        self._reported_at, done = self._clock(), self._trials()
+        best = best_state(done)
+        running = [trial_progress.running(number, *one) for number, one in self._running.items()]
+        failures = merge_failures(
+            [*(trial.failures for trial in done), *(trial_progress.failures(one) for _, one in self._running.values())]
+        )
+        progress = OptimisationProgress(
+            done=len(done),
+            budget=self._max_trials,
+            best=0 if best is None else best.best,
+            score=0.0 if best is None else best.score,
+            base_score=0.0 if best is None else best.base_score,
+            evaluated=self._runner.evaluated,
+            seconds=self._clock() - self._started,
+            run=None if self._history is None else self._run_id,
+            spent=self._runner.spent,
+            waiting=self._runner.waiting,
+            failed=sum(trial.failed - sum(trial.failures.values()) for trial in done) + sum(failures.values()),
+            failures=failures,
+            trials=sorted(
+                [*(trial_progress.finished(trial) for trial in done if trial.is_scored), *filter(None, running)],
+                key=lambda one: one.number,
+            ),
+            is_testing=self._is_testing,
+        )
+        self._request.on_progress(progress)
 
 
-def _state_of(candidate: Candidate) -> bytes | None:
-    return to_json(candidate.state) if candidate.state else None
+def _prompt_prefix(candidate: Candidate) -> list[bytes]:
+    """Order candidates so that those with a common prompt prefix run one after another, while it is still cached."""
+    return [msgspec.json.encode(candidate.state.get(part), order="deterministic") for part in ("instructions", "demos")]
 
 
 def _repeat(number: int, candidate: Candidate, same: Trial) -> Trial:
     note = f"{candidate.note}, as {same.number}".lstrip(", ")
-    return msgspec.structs.replace(same, number=number, candidate=msgspec.structs.replace(candidate, note=note))
+    return replace(same, number=number, candidate=replace(candidate, note=note))
 
 
-@asynccontextmanager
-async def _group() -> AsyncIterator[asyncio.TaskGroup]:
-    """Open a task group that raises its first failure unwrapped, as `evaluate` does."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            yield group
-    except BaseExceptionGroup as failures:
-        raise failures.exceptions[0] from None
+async def _run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines concurrently to their end, so that paid rows are kept, and then raise the first failure."""
+    for outcome in await asyncio.gather(*work, return_exceptions=True):
+        if outcome is not None:
+            raise outcome

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import (
+    FLAG,
     FUNCTION,
     INTEGER,
     NUMBER,
@@ -23,6 +24,9 @@ class OptimisationOptions(RunOptions, total=False):
     strategy: the name of a search strategy. options: passed to it.
     max_trials: the number of candidates to try, including the base. budget: an alias of it.
     train: labelled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
+    test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
+        from the demos' half if there is one; 0 for none.
+    race: drop candidates that trail, instead of scoring each on every example.
     max_demos: the maximum per candidate; 0 for none.
     instructions: alternatives to choose among.
     variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
@@ -39,6 +43,9 @@ class OptimisationOptions(RunOptions, total=False):
     max_trials: Annotated[int, INTEGER]
     budget: Annotated[int, INTEGER]
     train: "Examples | None"
+    test: "Examples | None"
+    test_share: Annotated[float, NUMBER]
+    race: Annotated[bool, FLAG]
     max_demos: Annotated[int, INTEGER]
     instructions: Annotated[Iterable[str] | None, STRINGS]
     variables: Mapping[str, Any] | Iterable[str] | None
@@ -54,7 +61,7 @@ class OptimizeOptions(OptimisationOptions, AttachedOptions, total=False):
     """The options of `optimize`.
 
     metric: the name of a metric, or a callable that this process computes.
-    on_progress: called after each trial. on_run: called with the id of a saved run before it starts.
+    on_progress: called after each trial, and periodically. on_run: called with the id of a saved run before it starts.
     """
 
     metric: str | Metric

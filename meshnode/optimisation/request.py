@@ -22,13 +22,15 @@ from meshnode.evaluation.state_loading import state_as_object
 from meshnode.evaluation.store.runs import NAME
 from meshnode.mesh import Mesh
 from meshnode.optimisation import registry
-from meshnode.optimisation.base_state import default_base
-from meshnode.optimisation.history import KIND
+from meshnode.optimisation.base_state import default_base, stored_version
+from meshnode.optimisation.finite import MAX_FIELD, WithoutRepeats, size_of
+from meshnode.optimisation.held_out import Example, split_off, unseen
+from meshnode.optimisation.history import KIND, VERSION
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.results import OptimisationProgress
-from meshnode.optimisation.search_space import Space, State, by_name, digest, domains
+from meshnode.optimisation.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
 from meshnode.optimisation.state_precheck import takes_state
-from meshnode.optimisation.strategies import Strategy
+from meshnode.optimisation.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 
 log = structlog.get_logger("meshnode.optimisation")
 
@@ -42,6 +44,9 @@ class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
     options: Mapping[str, Any] = {}
     max_trials: int = 20
     train: Examples | None = None
+    test: Examples | None = None
+    test_share: float = 0.25
+    race: bool = True
     max_demos: int = 8
     instructions: tuple[str, ...] = ()
     variables: Mapping[str, Any] = {}
@@ -57,12 +62,13 @@ class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
 
 
 class PreparedSearch(NamedTuple):
-    """An optimisation that is ready to start. examples: those that candidates are scored on."""
+    """An optimisation that is ready to start. max_trials: fewer than requested if the space is that small."""
 
     run: PreparedRun
-    examples: Sequence[Mapping[str, Any]]
     space: Space
     strategy: Strategy
+    test: Sequence[Mapping[str, Any]]
+    max_trials: int
 
 
 def optimisation_request(program: str, options: Mapping[str, Any]) -> OptimisationRequest:
@@ -77,15 +83,23 @@ def optimisation_request(program: str, options: Mapping[str, Any]) -> Optimisati
     request = OptimisationRequest(**fields)
     if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
+    if not 0 <= request.test_share < 0.5:
+        raise InvalidInput(f"test_share must be at least 0 and below 0.5, not {request.test_share}")
     return request
 
 
 async def prepare(
-    mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
+    mesh: Mesh,
+    program: str,
+    examples: Examples,
+    request: OptimisationRequest,
+    pins: Pins | None,
+    version: int = SEARCH_VERSION,
 ) -> PreparedSearch:
     """Read the data, build the search space, and pin the base and the variables of a new run. Stores nothing.
 
-    Raises InvalidInput (nothing to vary, bad data, unknown strategy), Unreachable or NoLeader.
+    version: of a new run; see `Space.version`. Raises InvalidInput (nothing to vary, bad data, unknown strategy),
+    Unreachable or NoLeader.
     """
     if pins and request.variables:
         await mesh.state.synced()
@@ -101,18 +115,63 @@ async def prepare(
         if instructions:
             log.warning(f"program {program!r} takes no instructions, so only variables are tried")
         train, max_demos, instructions = None, 0, ()
-    training = await read_all(train) if train is not None else []
-    if train is None and max_demos > 0:
-        scored, training = _split(scored, request.seed)
-    space = Space(base=dict(base), demos=training, max_demos=max_demos, instructions=instructions, variables=variables)
+    if isinstance(request.run, str):
+        version = await stored_version(request.run, request.runs)
+    scored, training, test = await _divide(scored, train, max_demos, request, version)
+    space = Space(
+        base=dict(base),
+        demos=training,
+        max_demos=max_demos,
+        instructions=instructions,
+        variables=variables,
+        examples=scored,
+        version=version,
+    )
     if not space.axes:
         raise InvalidInput("nothing to optimise: allow demos (max_demos), or give instructions or variables to try")
     strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
+    max_trials = request.max_trials
     identity = {**_resume_settings(request, space), "examples": _digest(scored), "train": _digest(training)}
-    details: dict[str, Any] = {MAX_TRIALS: request.max_trials, NAME: request.name}
+    if version > 1:
+        # An earlier release would replay other candidates. The suffix makes it refuse the run.
+        identity |= {"examples": f"{identity['examples']} v{version}", "race": request.race, "test": _digest(test)}
+        if (size := size_of(space)) is not None and type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic):
+            strategy = _without_repeats(strategy, space, request)
+            max_trials = min(max_trials, size + 1)
+    details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
     if pins and request.pin_variables and request.run is None:
         details[PINNED] = await pins.variables()
-    return PreparedSearch(PreparedRun(KIND, program, identity, details), scored, space, strategy)
+    return PreparedSearch(PreparedRun(KIND, program, identity, details), space, strategy, test, max_trials)
+
+
+async def _divide(
+    examples: list[Example], train: Examples | None, max_demos: int, request: OptimisationRequest, version: int
+) -> tuple[list[Example], list[Example], list[Example]]:
+    """Return the scoring set, the demo source and the test set."""
+    is_halved = train is None and max_demos > 0
+    scored, training = (
+        _split(examples, request.seed) if is_halved else (examples, [] if train is None else await read_all(train))
+    )
+    if request.test is not None:
+        given = await read_all(request.test)
+        if not (test := unseen(given, [*scored, *training])):
+            raise InvalidInput("the test set has no example that the search does not use; give separate examples")
+        if len(test) < len(given):
+            log.warning(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
+        return scored, training, test
+    count = int(request.test_share * len(examples)) if version > 1 else 0
+    if is_halved:
+        training, test = split_off(training, count, scored, request.seed)
+    else:
+        scored, test = split_off(scored, count, training, request.seed)
+    return scored, training, test
+
+
+def _without_repeats(strategy: Strategy, space: Space, request: OptimisationRequest) -> Strategy:
+    rng = random.Random(f"finite {request.seed}")
+    if isinstance(strategy, Beam | Genetic):
+        return WithoutRepeats(space, rng, strategy)
+    return WithoutRepeats(space, rng, batch=request.options.get("batch", MAX_FIELD))
 
 
 def _as_json(base: State) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from meshnode.evaluation.store.runs import MAX_INDEX, Finished, Run, RunReader, 
 Indexed = TypeVar("Indexed", Finished, Scored)
 
 SPAN = 1 << 32  # maximum rows per trial
+TEST_TRIALS = 500_000  # the held-out rows of an optimisation's trial n are stored as trial TEST_TRIALS + n
 PAGE = 500
 
 

@@ -10,11 +10,13 @@ import pytest
 from meshnode.errors import AppError, InvalidInput, MeshError, UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.store import open_runs
+from meshnode.optimisation import registry
 from meshnode.optimisation.history import load_trials
 from meshnode.optimisation.optimizer import optimize
 from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationResult
 from meshnode.optimisation.search_space import Range, domains
+from meshnode.optimisation.strategies import RandomSearch
 from meshnode.programs.state_validation import TAKES_NONE
 from meshnode.programs.tasks.result import TaskError
 from tests.meshnode.evaluation.mesh import as_mesh
@@ -29,7 +31,7 @@ async def improve(program: Program, **options: Any) -> OptimisationResult:
 @pytest.mark.parametrize("strategy", ["random", "bootstrap", "beam", "genetic"])
 async def test_a_better_state_is_found(strategy: str) -> None:
     result = await improve(Program(), strategy=strategy)
-    assert (result.base_score, result.train, result.examples) == (0.0, 30, 30)
+    assert (result.base_score, result.train, result.examples) == (0.0, 15, 30)
     assert result.score >= 50.0
     assert result.trials[result.best].candidate.state == result.state
     assert len(result.trials) == 12
@@ -50,7 +52,7 @@ async def test_variables_are_varied_without_demos() -> None:
     base = {"demos": demos, "variables": {"skew": 30}}
     skews = domains({"skew": Range(-30, 30)}, [])
     result = await improve(Program(), base=base, max_demos=0, variables=skews, strategy="beam", budget=40)
-    assert (result.train, result.examples) == (0, 60)
+    assert (result.train, result.examples) == (0, 45)
     assert result.base_score < 20.0
     assert result.score == 100.0
     assert result.state["demos"] == demos
@@ -72,12 +74,12 @@ async def test_the_same_seed_gives_the_same_result_however_fast_the_nodes_answer
     assert first.trials == second.trials
 
 
-async def test_equal_states_are_run_once() -> None:
+async def test_equal_states_are_run_once(monkeypatch: pytest.MonkeyPatch) -> None:
     program = Program()
     base = {"demos": [{"n": 0, "answer": "0"}]}
-    result = await improve(
-        program, base=base, max_demos=0, variables=domains({"skew": [0, 1]}, []), parallel=1, budget=12
-    )
+    monkeypatch.setitem(registry._known, "plug-in", type("PlugIn", (RandomSearch,), {}))
+    options: dict[str, Any] = {"strategy": "plug-in", "race": False, "test_share": 0, "parallel": 1}
+    result = await improve(program, base=base, max_demos=0, variables=domains({"skew": [0, 1]}, []), **options)
     assert len(result.trials) == 12
     assert max(program.runs.values()) == 1
     assert result.evaluated == sum(program.runs.values()) == 3 * 60, "the base, and each value once"
@@ -93,7 +95,7 @@ async def test_unbuildable_state_fails_only_its_trial() -> None:
     result = await improve(Picky(), max_demos=0, variables=domains({"skew": [13, 1]}, []), budget=8, seed=1)
     errors = {trial.error for trial in result.trials}
     assert errors == {"", "program 'qa': not 13"}
-    assert len(result.trials) == 8
+    assert len(result.trials) == 3
 
 
 async def test_stateless_program_aborts_at_the_first_candidate() -> None:
@@ -107,7 +109,7 @@ async def test_stateless_program_aborts_at_the_first_candidate() -> None:
         await improve(program := Stateless(), parallel=1)
     assert len(program.runs) == 30, "those of the program as it is"
     result = await improve(Stateless(), variables=domains({"skew": [0, 1]}, []))
-    assert len(result.trials) == 12, "a candidate without demos may do well"
+    assert len(result.trials) == 3, "a candidate without demos may do well"
 
 
 async def test_setup_error_aborts_after_the_base_trial() -> None:
@@ -212,20 +214,13 @@ class Recording(Program):
 
 
 async def test_candidates_run_in_lanes_and_grouped_by_instruction() -> None:
-    await improve(program := Recording(), instructions=["One.", "Two."], parallel=3)
+    await improve(program := Recording(), instructions=["One.", "Two."], parallel=3, race=False, test_share=0)
     tasks = program.tasks
     lanes = {task.state: task.lane for task in tasks if task.state}  # in the order in which candidates began
     assert all(task.lane == lanes[task.state] for task in tasks if task.state)
     assert sorted(list(lanes.values())[:3]) == sorted(set(lanes.values())) == [0, 1, 2]
     tasks.clear()
-    await improve(program, instructions=["One.", "Two."], parallel=1)
+    await improve(program, instructions=["One.", "Two."], parallel=1, race=False, test_share=0)
     instructions = [b"Two." in task.state for task in tasks if task.state]
     assert instructions == sorted(instructions)
     assert len(set(instructions)) == 2
-
-
-@pytest.mark.parametrize(("slots", "lanes"), [(8, 4), (60, 10)])
-async def test_more_candidates_run_at_once_if_examples_cannot_fill_the_workers(slots: int, lanes: int) -> None:
-    program = Recording()
-    await optimize(as_mesh(mesh_with(program, slots=slots)), "qa", examples(), budget=12, distributed=True)
-    assert {task.lane for task in program.tasks} == set(range(lanes))

@@ -1,0 +1,143 @@
+"""An evaluation that runs its examples in batches of the caller's choice, and stores them as one trial."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from meshnode.evaluation.coordinator import Evaluation, Settings
+from meshnode.evaluation.journal import RunJournal, Written
+from meshnode.evaluation.results import EvaluationResult, Progress, Row
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.mesh import Mesh
+from meshnode.models.limits.prices import cost_of
+
+
+class BatchedEvaluation:
+    """Evaluates one state. Batches may run concurrently, but must not overlap.
+
+    rows: the finished ones by index into `examples`, with predictions only if `settings.keep_results`.
+    costs: their model cost in dollars, where it is known. evaluated: the program runs of the batches that have ended.
+    running: the progress of the others. last: the result of the latest batch that has ended.
+    on_change: called when any of these has changed.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        program: str,
+        examples: Sequence[Mapping[str, Any]],
+        settings: Settings,
+        run: OpenRun | None = None,
+        trial: int = 0,
+    ) -> None:
+        self.examples = examples
+        self.rows: dict[int, Row] = {}
+        self.costs: dict[int, float] = {}
+        self.evaluated = 0
+        self.running: dict[int, Progress] = {}  # by the batch's first index
+        self.last: EvaluationResult | None = None
+        self.on_change: list[Callable[[], None]] = []
+        self._mesh, self._program, self._settings = mesh, program, settings
+        self._run, self._trial = run, trial
+        self._to_retry: dict[int, tuple[Row, bytes]] = {}  # stored failures, whose prediction may be reused
+
+    async def load(self, *, is_final: bool = False) -> None:
+        """Load the rows of a resumed run. is_final: never run a failed one again."""
+        if self._run is None or self._run.resumed_from is None:
+            return
+        journal, rows = RunJournal(self._run, self._trial), []
+        try:
+            async for row, digest in journal.rows():
+                if row.error is None or is_final or not (self._settings.retry_failed or row.error.is_provisional):
+                    rows.append(self._compact(row))
+                else:
+                    self._to_retry[row.index] = row, digest
+        finally:
+            await journal.close(None)
+        await self._add(rows)
+
+    async def run(self, indexes: Sequence[int], lane: int | None = None) -> None:
+        """Evaluate those of these examples that have no row yet. Raises as `evaluate` does."""
+        if not (missing := [index for index in indexes if index not in self.rows]):
+            return
+        rows: list[Row] = []
+
+        def on_progress(progress: Progress) -> None:
+            self.running[missing[0]] = progress
+            self._changed()
+
+        evaluation = Evaluation(
+            self._mesh,
+            self._program,
+            [self.examples[index] for index in missing],
+            replace(self._settings, lane=lane, keep_results=False, seed=self._settings.seed + missing[0]),
+            on_row=lambda row: rows.append(self._compact(replace(row, index=missing[row.index]))),
+            on_progress=on_progress,
+            run=_Unsaved() if self._run is None else _BatchJournal(self._run, self._trial, missing, self._to_retry),
+        )
+        try:
+            await evaluation.run()
+        finally:
+            self.last = evaluation.result()
+            await self._add(rows)
+            self.evaluated += self.last.examples
+            self.running.pop(missing[0], None)
+            self._changed()
+
+    def _compact(self, row: Row) -> Row:
+        return row if self._settings.keep_results else replace(row, prediction=None)
+
+    async def _add(self, rows: Sequence[Row]) -> None:
+        if any(row.uses for row in rows):
+            self.costs |= await asyncio.to_thread(_costs_of, rows)  # may load the prices
+        self.rows |= {row.index: row for row in rows}
+
+    def _changed(self) -> None:
+        for callback in self.on_change:
+            callback()
+
+
+def _costs_of(rows: Sequence[Row]) -> dict[int, float]:
+    costs = {row.index: [cost_of(use) for use in row.uses if use.answered] for row in rows if row.uses}
+    return {index: sum(filter(None, each)) for index, each in costs.items() if None not in each}
+
+
+class _Unsaved:
+    """A journal that stores nothing. Workers report a row's model usage only to an evaluation with a journal."""
+
+    run_id = ""
+
+    async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
+        none: Sequence[tuple[Row, bytes]] = ()
+        for row in none:
+            yield row
+
+    def add(self, row: Row, digest: bytes, written: Written) -> None:
+        del row, digest
+        written(None)
+
+    async def close(self, result: EvaluationResult | None) -> None:
+        pass
+
+
+class _BatchJournal(RunJournal):
+    """Translates between a batch's row numbers and the trial's."""
+
+    def __init__(
+        self, run: OpenRun, trial: int, indexes: Sequence[int], stored: Mapping[int, tuple[Row, bytes]]
+    ) -> None:
+        super().__init__(run, trial)
+        self._indexes = indexes
+        self._stored = stored
+
+    async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
+        for position, index in enumerate(self._indexes):
+            if (stored := self._stored.get(index)) is not None:
+                yield replace(stored[0], index=position), stored[1]
+
+    def add(self, row: Row, digest: bytes, written: Written) -> None:
+        super().add(replace(row, index=self._indexes[row.index]), digest, written)

@@ -1,0 +1,54 @@
+"""Holds back enough of a dollar budget to score the leader of a race in full, and to run the held-out test.
+
+Without it, a budget that ends during a race would leave only partial scores. The reserve is an estimate from the rows
+so far; the ledger enforces the budget itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextvars import ContextVar
+
+from meshnode.core.text.money import dollars
+from meshnode.errors import BudgetUsedUp
+from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.budget import account_of_run
+from meshnode.evaluation.results import Spent
+
+MAX_SHARE = 0.5  # of the budget
+MARGIN = 1.15
+
+#: Set by the owner of a detached run, which applies the budget itself, for the task that executes it.
+detached_budget: ContextVar[float | None] = ContextVar("detached budget", default=None)
+
+
+class Reserve:
+    """budget_usd: the run's own limit, if any. test: the number of test examples."""
+
+    def __init__(self, run_id: str, budget_usd: float | None, test: int) -> None:
+        self.budget_usd = budget_usd
+        self._run_id, self._test = run_id, test
+
+    def allows(
+        self,
+        rows: int,
+        in_flight: int,
+        spent: Spent | None,
+        entrants: Iterable[BatchedEvaluation],
+        leader: BatchedEvaluation | None,
+    ) -> bool:
+        """Return whether further rows of a race leave the reserve untouched."""
+        if self.budget_usd is None or spent is None:
+            return True
+        prices = [sum(one.costs.values()) / len(one.rows) for one in entrants if one.rows]
+        if len(prices) == 1 and leader is not None and in_flight:
+            return False  # demos can make a candidate many times dearer than the base, so price one first
+        price = MARGIN * max(prices, default=0.0)
+        reserved = 2 * self._test + (0 if leader is None else len(leader.examples) - len(leader.rows))
+        left = self.budget_usd - spent.usd - spent.unconfirmed_usd - min(price * reserved, MAX_SHARE * self.budget_usd)
+        return not (reserved and price) or price * (rows + in_flight) <= left
+
+    def error(self) -> BudgetUsedUp:
+        """Return the error that ends the search."""
+        account, budget = account_of_run(self._run_id), dollars(self.budget_usd or 0.0)
+        return BudgetUsedUp(f"the budget of {account} ({budget}) is too small for further candidates")
