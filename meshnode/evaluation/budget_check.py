@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from typing import Any
 
 import structlog
 
@@ -19,13 +20,21 @@ log = structlog.get_logger("meshnode.evaluation")
 TIMEOUT_S = 30.0  # includes building the program, which the run then reuses
 
 
-async def budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[str]:
-    """Return a warning for each gap that a node of each release and app version finds. Never raises MeshError."""
+async def inspect_program(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Have a node of each release and app version build a program and describe it. Never raises MeshError.
+
+    A description may have "gaps" (see `budget_gaps`), and "predictors" if it is a DSPy program.
+    """
     members = mesh.members()
     nodes = {(one.release, one.app): one.node_id for one in members if can_run(one, program, tags)}
     asked = list(nodes.values()) or ([mesh.me.node_id] if len(members) == 1 else [])
-    found = await asyncio.gather(*(_gaps_at(mesh, node_id, program) for node_id in asked))
-    return [f"the budget cannot cover {gap}" for gap in dict.fromkeys(gap for gaps in found for gap in gaps)]
+    return await asyncio.gather(*(_inspect_at(mesh, node_id, program) for node_id in asked))
+
+
+async def budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[str]:
+    """Return a warning for each gap that a node of each release and app version finds. Never raises MeshError."""
+    found = (str(gap) for one in await inspect_program(mesh, program, tags) for gap in one.get("gaps", ()))
+    return [f"the budget cannot cover {gap}" for gap in dict.fromkeys(found)]
 
 
 async def warn_of_budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> None:
@@ -34,14 +43,14 @@ async def warn_of_budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str])
         log.warning(warning)
 
 
-async def _gaps_at(mesh: Mesh, node_id: str, program: str) -> list[str]:
+async def _inspect_at(mesh: Mesh, node_id: str, program: str) -> dict[str, Any]:
     if not any(one.node_id == node_id and one.accepts_apps is not None for one in mesh.members()):
         # Such a release would ignore the option, and run the program.
-        return ["an ordinary dspy.LM on a node of an earlier release; see `meshnode members --releases`"]
+        return {"gaps": ["an ordinary dspy.LM on a node of an earlier release; see `meshnode members --releases`"]}
     try:
         task = RunTask(program, pack({}), timeout_s=TIMEOUT_S, options=TaskOptions(finds_budget_gaps=True))
         reply = await mesh.request(node_id, task, timeout_s=TIMEOUT_S)
-        return [] if reply.error is not None else [str(gap) for gap in unpack(reply.prediction)["gaps"]]
+        return {} if reply.error is not None else dict(unpack(reply.prediction))
     except (MeshError, TimeoutError) as error:  # the run itself reports a program that cannot start
-        log.info("could not check which models the budget covers", program=program, error=str(error))
-        return []
+        log.info("could not inspect the program", program=program, error=str(error))
+        return {}

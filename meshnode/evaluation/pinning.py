@@ -14,7 +14,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.promoted_state import Promotion, promotion_for_run
 from meshnode.mesh import Mesh
-from meshnode.models.advertisements import GetOffers
+from meshnode.models.advertisements import GetOffers, Offer
 from meshnode.state.variables import Variables
 
 PINNED = "pinned_variables"  # the run setting that holds their values
@@ -46,11 +46,16 @@ class Pins:
         return await promotion_for_run(self._mesh, program)
 
 
+async def offered_models(mesh: Mesh) -> dict[str, Offer]:
+    """Return an offer of each model that this node knows, by name."""
+    return {offer.model: offer for node in await mesh.request(mesh.me.node_id, GetOffers()) for offer in node.offers}
+
+
 async def require_model(mesh: Mesh, model: str) -> None:
     """Raise UnknownMethod unless a node offers the model."""
     deadline = asyncio.get_running_loop().time() + OFFERS_S
     while True:
-        names = {offer.model for node in await mesh.request(mesh.me.node_id, GetOffers()) for offer in node.offers}
+        names = await offered_models(mesh)
         if may_be_offered(model, names):
             return
         if asyncio.get_running_loop().time() > deadline:

@@ -7,28 +7,45 @@ app. So a node builds it with a state, and gets invalid inputs that prevent it f
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Mapping
 
 import msgspec
+import structlog
 
 from meshnode.core.legacy_errors import reason_of
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput, MeshError, Overloaded, UnknownMethod
+from meshnode.evaluation.budget_check import inspect_program
 from meshnode.evaluation.coordinator import Evaluation, Settings
-from meshnode.evaluation.scheduler.effects import Send
+from meshnode.evaluation.request import RunRequest
+from meshnode.evaluation.scheduler.effects import Fail, Send
 from meshnode.evaluation.scheduler.eligible_nodes import still_offers
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Member, Mesh
+from meshnode.optimisation import mutation
+from meshnode.optimisation.search_space import Space, State
+from meshnode.programs.adapters import Predictor
 from meshnode.recovery import Reason
 
+log = structlog.get_logger("meshnode.optimisation")
+
 BUILD_S = 300.0
+SAMPLES = 12  # candidates that must all be rejected; if only some are, only their trials fail
 NO_INPUTS = pack(None)
 
 
 class BuildOnly(Evaluation):
     """An evaluation that only builds the program: its inputs are not a mapping, so they are rejected."""
+
+    rejection: MeshError | None = None
+
+    def fail(self, failed: Fail) -> None:
+        """Record why the task was rejected."""
+        self.rejection = failed.reason
+        super().fail(failed)
 
     def task(self, send: Send) -> RunTask:
         """Return the task with invalid inputs."""
@@ -55,6 +72,71 @@ async def takes_state(
     except (AppError, UnknownMethod) as error:
         return reason_of(error) != Reason.TAKES_NO_STATE
     return True
+
+
+async def require_applicable(mesh: Mesh, program: str, space: Space, request: RunRequest) -> None:
+    """Raise InvalidInput if the program loads its base, but none of a sample of candidates. It does not run."""
+    rng, errors = random.Random(0), []
+    for _ in range(SAMPLES):
+        if (error := await _rejection(mesh, program, mutation.draw(space, rng), request)) is None:
+            return
+        errors.append(error)
+    if await _rejection(mesh, program, space.base, request) is not None:
+        return  # the first trial reports it
+    if reason_of(errors[0]) == Reason.TAKES_NO_STATE:
+        raise takes_no_state(program)
+    raise InvalidInput(f"no candidate can be applied: {errors[0]}; fix that, or do not vary what the program rejects")
+
+
+def takes_no_state(program: str) -> InvalidInput:
+    """Build the error for a search over the demos or instructions of a program that accepts neither."""
+    return InvalidInput(
+        f"program {program!r} takes no state, so there is nowhere to put demos or instructions: give "
+        "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
+    )
+
+
+async def _rejection(mesh: Mesh, program: str, state: State, request: RunRequest) -> MeshError | None:
+    settings = Settings(
+        distributed=request.distributed,
+        state=to_json(state) if state else None,
+        tags=request.tags,
+        task_timeout_s=request.task_timeout_s,
+        retry_timeouts=False,
+        wait_out_outages=request.wait_out_outages,
+    )
+    build = BuildOnly(mesh, program, [{}], settings)
+    try:
+        await build.run()
+    except AppError as error:
+        return error
+    return build.rejection if build.rejection and reason_of(build.rejection) == Reason.BAD_STATE else None
+
+
+async def predictors_of(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[Predictor] | None:
+    """Return the predictors of a DSPy program. None: it is another kind, or no node could tell."""
+    found = (one.get("predictors") for one in await inspect_program(mesh, program, tags))
+    return next((msgspec.convert(one, list[Predictor]) for one in found if one is not None), None)
+
+
+async def why_demos_are_ignored(
+    mesh: Mesh, program: str, space: Space, tags: Mapping[str, str], *, needs_outputs: bool
+) -> str | None:
+    """Return why DSPy would leave the demos out of every prompt, which it does silently, or None.
+
+    needs_outputs: False if a teacher adds the output fields.
+    """
+    if not space.shown or (predictors := await predictors_of(mesh, program, tags)) is None:
+        return None
+    fields = {name for demo in space.demos for name in demo}
+    for one in predictors:
+        if one.name in fields or (fields & {*one.inputs} and (fields & {*one.outputs} or not needs_outputs)):
+            return None
+    wanted = "; ".join(f"{', '.join(one.inputs)} -> {', '.join(one.outputs)}" for one in predictors) or "there is none"
+    return (
+        f"no demo would reach the model: the examples have {', '.join(sorted(map(str, fields)))}, but a demo needs an "
+        f"input and an output of a predictor ({wanted}); rename columns with --map FIELD=COLUMN"
+    )
 
 
 async def require_loadable(mesh: Mesh, program: str, state: bytes | None) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from meshnode.optimisation import mutation as variation
 from meshnode.optimisation.search_space import Candidate, Space, Trial
@@ -32,6 +32,19 @@ class Strategy(Protocol):
     def learn(self, trials: Sequence[Trial]) -> None:
         """Receive the trials of the last proposal, in order. The first call gets the base trial."""
         ...
+
+
+class Overhead(NamedTuple):
+    """The work of a strategy besides its trials, which its optional method `overhead(trials)` estimates for a dry run.
+
+    requests: to `model`, with this many tokens each; an empty name means the program's model.
+    """
+
+    program_runs: int = 0
+    requests: int = 0
+    model: str = ""
+    prompt_tokens: int = 0
+    completion_tokens: int = 0
 
 
 class RandomSearch:
@@ -85,6 +98,10 @@ class Bootstrap:
                     self._space = replace(space, groups=space.groups.preferring(solved, space.shown))
                 elif trial.demos:
                     self._space = replace(space, demos=trial.demos)
+
+    def overhead(self, _trials: int) -> Overhead:
+        """Estimate the teacher's runs."""
+        return Overhead(program_runs=min(self._collect, len(self._space.demos)) if self._space.shown else 0)
 
     def _teacher(self) -> Candidate:
         # Keep the teacher's demos and inputs disjoint, or it would copy the answers.

@@ -5,11 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
+import msgspec
+
 from meshnode.programs.isolation.random_generators import track_seeding
 from meshnode.programs.tasks.ownership import follow_threads
 
 if TYPE_CHECKING:
     from meshnode.programs.app import App
+
+
+class Predictor(msgspec.Struct, frozen=True):
+    """A step of an adapted program that calls a model.
+
+    model: its name; empty if unknown. prompt_characters: the length of its prompt without demos and inputs.
+    """
+
+    name: str
+    inputs: list[str]
+    outputs: list[str]
+    model: str
+    prompt_characters: int
 
 
 class ProgramAdapter(Protocol):
