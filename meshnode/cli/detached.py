@@ -93,7 +93,8 @@ def submit_detached(
                 print_status(f"warning: {status['warning']}")
             if not as_json:
                 print_run_status(status, as_json=False)
-                command = ["meshnode", "runs", "wait", status["run"], *_connection_flags(node, config)]
+                client = () if config is None else (config.seeds, config.key_file)
+                command = ["meshnode", "runs", "wait", status["run"], *connection_flags(node, *client)]
                 print_status(f"get the result with `{shlex.join(command)}`")
     finally:  # a rejected variant must not hide the runs that are already spending money
         if as_json and statuses:
@@ -147,12 +148,11 @@ def format_run_spend(status: Mapping[str, Any]) -> str | None:
     )
 
 
-def _connection_flags(node: str | None, config: Config | None) -> list[str]:
+def connection_flags(node: str | None, seeds: Sequence[str] = (), key_file: Path | None = None) -> list[str]:
     """Return the flags with which another command reaches the same mesh."""
-    if config is None:
+    if not seeds:
         return [] if node is None else ["--node", node]
-    key = [] if config.key_file is None else ["--mesh-key", str(config.key_file)]
-    return ["--seed", config.seeds[0], *key]
+    return ["--seed", seeds[0], *([] if key_file is None else ["--mesh-key", str(key_file)])]
 
 
 def _client_of_local_node(config: Config) -> Config:

@@ -17,6 +17,7 @@ import msgspec
 from meshnode.cli.job_output import finish_job, write_output
 from meshnode.cli.output import print_status, result_stream
 from meshnode.cli.temporary_node import run_temporary_node, temporary_node_config
+from meshnode.core.config.vendors import VENDORS
 from meshnode.core.host.node_registry import find_any, running
 from meshnode.core.logs import configure_logs
 from meshnode.core.runtime.event_loop import run
@@ -24,8 +25,6 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.budget import spent_on
 from meshnode.jobs.api import download
 from meshnode.jobs.request import Package
-
-_PROVIDER_KEYS = ("OPENAI_API_KEY", "ANTHROPIC_API_KEY", "GEMINI_API_KEY")
 
 
 def run_here(
@@ -42,7 +41,7 @@ def run_here(
         seeds = (gossip,)
     config = temporary_node_config(None, seeds, key_file)
     if not config.seeds:
-        keys = {name: os.environ[name] for name in _PROVIDER_KEYS if os.environ.get(name)}
+        keys = {name: os.environ[name] for vendor in VENDORS.values() if (name := vendor.key_variable(os.environ))}
         packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
     stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
 

@@ -14,13 +14,13 @@ import click
 
 from meshnode.cli.http_client import NodeTarget, get, get_chunks
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table, result_stream
+from meshnode.cli.reconnection import pause_before_retry
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError
 
 POLL_S = 0.1
 STATUS_S = 1.0
-RECONNECT_S = 60.0
 _ACTIVE = ("queued", "running")
 #: Line control, colours and the cursor movements of progress bars. A terminal gets no other control sequence.
 _HARMLESS = re.compile(r"([\n\r\t]|\x1b\[[\d;]*[mAK])")
@@ -166,13 +166,11 @@ class _WaitReasons:
 
 def _get_with_retries(node: NodeTarget, path: str) -> Any:
     """Send a GET, and repeat it while the node or the job's copies are briefly unavailable."""
-    give_up_at = time.monotonic() + RECONNECT_S
+    began_at = time.monotonic()
     while True:
         try:
             return get(node, path)
         except InvalidInput:
             raise
         except MeshError as error:
-            if time.monotonic() > give_up_at:
-                raise MeshError(f"{error}; the job is unaffected, wait for it on another --node") from None
-            time.sleep(STATUS_S)
+            pause_before_retry(error, began_at)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.detached import UPLOAD_S, notify_option, print_run_status
+from meshnode.cli.detached import UPLOAD_S, connection_flags, notify_option, print_run_status
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget, post_lines
 from meshnode.cli.job_output import follow_log, print_local_log, wait_for_job
@@ -101,10 +101,7 @@ def submit(
             return
     print_run_status(status, as_json=as_json)
     if not as_json:
-        flags = {"--node": node, "--seed": seed[0] if seed else None, "--mesh-key": key_file}
-        run = shlex.join(
-            [status["run"], *(word for flag, value in flags.items() if value for word in (flag, str(value)))]
-        )
+        run = shlex.join([status["run"], *connection_flags(node, seed, key_file)])
         print_status(f"read its output with `meshnode logs --follow {run}`")
         print_status(f"get its files with `meshnode runs wait --out results {run}`")
 

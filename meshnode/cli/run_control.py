@@ -18,11 +18,9 @@ from meshnode.cli.http_client import NodeTarget, get, get_lines, post
 from meshnode.cli.job_output import wait_for_job
 from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.reconnection import RETRY_S, pause_before_retry
 from meshnode.cli.temporary_node import seed_options
 from meshnode.errors import InvalidInput, MeshError, error_of
-
-RECONNECT_S = 60.0
-RETRY_S = 1.0
 
 
 @click.command()
@@ -262,11 +260,9 @@ def _follow(
                 try:
                     line = next(lines)
                 except (MeshError, StopIteration, json.JSONDecodeError) as error:
-                    if time.monotonic() - last_contact_at > RECONNECT_S:
-                        raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
                     if is_connected:
                         print_status("lost the connection to the node; reconnecting")
-                    time.sleep(RETRY_S)
+                    pause_before_retry(error, last_contact_at)
                     break
                 last_contact_at, is_connected, failure = time.monotonic(), True, line.get("error")
                 if "result" in line:

@@ -276,8 +276,7 @@ class RunOwnership:
             writer.close()
             raise
         except MeshError as error:
-            is_final = type(error) is MeshError or isinstance(error, AppError | InvalidInput | TooLarge | WorkerCrashed)
-            return "failed" if is_final else "queued", str(error)
+            return "failed" if is_final(error) else "queued", str(error)
         except Exception as error:
             log.error("a detached run failed", run=record.run_id, exc_info=error)
             return "failed", f"{type(error).__name__} in the coordinator; see the log of {self._mesh.me.name}"
@@ -345,3 +344,8 @@ class RunOwnership:
                 with suppress(MeshError):
                     return (await self._placement.store_of(member)).id != copy.store
         return False
+
+
+def is_final(error: MeshError) -> bool:
+    """Return whether an error fails a detached run, because another attempt or node would meet it again."""
+    return type(error) is MeshError or isinstance(error, AppError | InvalidInput | TooLarge | WorkerCrashed)

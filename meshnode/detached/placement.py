@@ -10,12 +10,12 @@ from consensus.machines.formats import SINCE
 from consensus.machines.runs import Copy, CreateRun, RunRecord
 from meshnode.detached.messages import IdentifyStore
 from meshnode.errors import MeshError
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.store.copies import StoreInfo
 from meshnode.mesh import Member, Mesh
 from meshnode.state.replication.steadiness import STEADY, rank
 
 FORMAT = SINCE[CreateRun]
-JOB = "job"  # the kind of run that brings its own code
 IDENTIFY_S = 10.0  # the first request loads the database library
 COOLDOWN_S = 10.0
 

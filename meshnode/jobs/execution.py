@@ -24,7 +24,8 @@ from meshnode.core.text.redaction import secrets_of
 from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
-from meshnode.errors import AppError, InvalidInput, MeshError, StorageError, TooLarge
+from meshnode.detached.ownership import is_final
+from meshnode.errors import AppError, MeshError, StorageError
 from meshnode.evaluation.store.copies import Delta
 from meshnode.evaluation.store.run_owner import run_by_us
 from meshnode.evaluation.store.runs import State
@@ -111,8 +112,7 @@ class Execution:
             work.result()
             outcome = "done"
         except MeshError as error:
-            is_final = type(error) is MeshError or isinstance(error, AppError | InvalidInput | TooLarge)
-            if not is_final and not (self._spec.restart == "never" and self._state.is_running):
+            if not is_final(error) and not (self._spec.restart == "never" and self._state.is_running):
                 self._log.add_note(f"stopped: {error}")
                 raise
             outcome, self._state.reason = "failed", self._log.redaction.text(str(error))

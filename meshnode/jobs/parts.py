@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from meshnode.detached.placement import JOB
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.store.copies import Part
 from meshnode.jobs.attempt import ReplayReport
 
