@@ -8,6 +8,7 @@ from typing import Any
 
 from meshnode.core.host import failed_writes
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.evaluation.store.disk_space import why_full
 from meshnode.server.node_protocol import ServedNode
 from meshnode.usage import FAILING
 
@@ -70,10 +71,9 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def write_health(storage: Mapping[str, Any], unwritten: Mapping[str, str], data_dir: Path | None) -> dict[str, Any]:
-    """The `storage` component, degraded while a write awaits its retry or the data directory's disk is full."""
+    """The `storage` component, degraded while a write awaits its retry or the data directory or run store is full."""
     problems = [f"cannot write {subject}: {reason}" for subject, reason in sorted(unwritten.items())]
-    if full := failed_writes.full_disk(data_dir):
-        problems.insert(0, full)
+    problems[:0] = filter(None, (failed_writes.full_disk(data_dir), why_full()))
     if not problems:
         return dict(storage)
     status = "failed" if storage["status"] == "failed" else "degraded"

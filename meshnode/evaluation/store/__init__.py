@@ -21,12 +21,16 @@ from meshnode.evaluation.store.runs import Runs
 __all__ = ["Runs", "default_url", "open_runs"]
 
 
-def default_url() -> str:
-    """Return the default store's URL: `$MESHNODE_RUNS`, or SQLite in the user's state directory."""
+def default_url(*, create: bool = True) -> str:
+    """Return the default store's URL: `$MESHNODE_RUNS`, or SQLite in the user's state directory.
+
+    create: whether to create that directory.
+    """
     if url := os.environ.get("MESHNODE_RUNS"):
         return url
     state = state_dir()
-    state.mkdir(parents=True, exist_ok=True, mode=0o700)
+    if create:
+        state.mkdir(parents=True, exist_ok=True, mode=0o700)
     return f"sqlite:///{state / 'runs.db'}"
 
 

@@ -26,8 +26,10 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
+from meshnode.core.host.disk_reserve import room_bytes
 from meshnode.core.host.private_files import private_opener
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.store.disk_space import FULL
 from meshnode.evaluation.store.runs import (
     MAX_INDEX,
     Checkpoint,
@@ -79,6 +81,7 @@ class FileRuns(Runs):
         """Create a run; see `Runs`."""
         run = new_run(program, kind, settings, run_id)
         folder = self._directory / run.run_id
+        self._require_room(0)
         try:
             folder.mkdir(mode=0o700)
         except FileExistsError:
@@ -130,6 +133,7 @@ class FileRuns(Runs):
     def checkpoint(self, run_id: str, step: int, state: bytes) -> None:
         """Store or replace the checkpoint for a step."""
         self.load_run(run_id)
+        self._require_room(len(state))
         _replace(self._directory / run_id / f"checkpoint-{step:012}", state)
 
     def load_checkpoint(self, run_id: str) -> Checkpoint | None:
@@ -213,6 +217,10 @@ class FileRuns(Runs):
     def close(self) -> None:
         """Do nothing: no files are held open."""
 
+    def _require_room(self, size_bytes: int) -> None:
+        if room_bytes(self._directory) < size_bytes:
+            raise StorageError(f"{self._directory}: {FULL}")
+
     def _read(self, run_id: str, entries: Sequence[_RowIndexEntry]) -> list[Finished]:
         if not entries:
             return []
@@ -240,6 +248,7 @@ class FileRuns(Runs):
         data = b"".join(msgspec.json.encode(record) + b"\n" for record in records)
         if not data:
             return
+        self._require_room(len(data))
         try:
             with self._lock, open(file, "a+b", opener=private_opener) as opened:
                 fcntl.flock(opened, fcntl.LOCK_EX)

@@ -36,7 +36,7 @@ from meshnode.evaluation.store.runs import (
     no_such_run,
     one_per_index,
 )
-from meshnode.evaluation.store.sql_engines import acquire_engine, first_line, is_lost, release_engine
+from meshnode.evaluation.store.sql_engines import acquire_engine, first_line, growth_limit, is_lost, release_engine
 
 RETRY_S = 30.0  # how long to retry after a lost connection; covers a server restart
 T = TypeVar("T")
@@ -251,13 +251,14 @@ class SqlRuns(Runs):
         self._run(find_and_delete, again=partial(_delete, run_id=run_id))
 
     def shrink(self) -> None:
-        """Vacuum an SQLite file. Other databases reclaim space themselves."""
+        """Vacuum an SQLite file, if its disk has room for that. Otherwise new runs reuse the space, as on a server."""
         if self._engine.dialect.name == "sqlite":
             try:
                 with self._lock, self._engine.connect() as connection:
                     driver = connection.connection.driver_connection
                     assert driver is not None
-                    driver.execute("VACUUM")  # not within a transaction, which the engine would begin
+                    if (limit := growth_limit(connection)) is None or limit.can_vacuum():
+                        driver.execute("VACUUM")  # not within a transaction, which the engine would begin
             except (SQLAlchemyError, sqlite3.Error) as error:
                 raise StorageError(f"{self._name}: {first_line(error)}") from None
 

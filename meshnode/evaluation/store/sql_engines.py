@@ -25,6 +25,7 @@ from sqlalchemy.pool import StaticPool
 from meshnode.core.host.private_files import create_database_file
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
+from meshnode.evaluation.store.disk_space import FULL, SqliteGrowthLimit
 from meshnode.evaluation.store.filesystem_type import is_shared
 
 BUSY_S = 30  # how long to wait for another process's write to SQLite
@@ -115,7 +116,15 @@ def is_lost(error: Exception) -> bool:
 def first_line(error: Exception) -> str:
     """Return the first line of a driver's error message."""
     cause = getattr(error, "orig", None) or error
+    if getattr(cause, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+        return FULL
     return (str(cause).strip().splitlines() or [type(cause).__name__])[0]
+
+
+def growth_limit(connection: Connection) -> SqliteGrowthLimit | None:
+    """Return the growth limit of a connection to an SQLite file, or None for any other database."""
+    limit: SqliteGrowthLimit | None = connection.info.get("growth limit")
+    return limit
 
 
 def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, options: dict[str, Any]) -> None:
@@ -123,12 +132,14 @@ def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, optio
         create_database_file(Path(arguments[0]))
 
 
-def _set_up_sqlite(connection: Any, _record: object) -> None:
+def _set_up_sqlite(connection: Any, record: Any) -> None:
     connection.isolation_level = None  # the driver's BEGIN is too late for DDL; see `_begin_sqlite`
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
     for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "fullfsync = ON", "foreign_keys = ON"):
         _execute_with_retry(connection, f"PRAGMA {pragma}")
+    if file:
+        record.info["growth limit"] = SqliteGrowthLimit(connection, Path(file))
 
 
 def _execute_with_retry(connection: Any, statement: str) -> None:
@@ -151,3 +162,5 @@ def _execute_with_retry(connection: Any, statement: str) -> None:
 def _begin_sqlite(connection: Connection) -> None:
     # IMMEDIATE waits for another process's write; a plain BEGIN that reads first would fail instead of waiting.
     connection.exec_driver_sql("BEGIN IMMEDIATE")
+    if (limit := growth_limit(connection)) is not None:
+        limit.update()

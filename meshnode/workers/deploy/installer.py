@@ -20,6 +20,7 @@ from pathlib import Path
 
 from uv import find_uv_bin
 
+from meshnode.core.host.disk_reserve import is_nearly_full
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import AppError
 from meshnode.workers.deploy.disk_cache import run_to_completion
@@ -29,6 +30,7 @@ from meshnode.workers.deploy.requirements import Requirements
 
 _MESSAGE_CHARACTERS = 2_000
 _LINE_BYTES = 2**16
+_DISK_CHECK_S = 0.1
 #: Folders that build backends leave in a checkout, where they would count as a job's results.
 _ARTIFACTS = ("build", "*.egg-info", "src/*.egg-info")
 
@@ -36,7 +38,7 @@ _ARTIFACTS = ("build", "*.egg-info", "src/*.egg-info")
 async def install(needs: Requirements, entry: Path, downloads: Path, on_output: Callable[[bytes], None]) -> None:
     """Install the requirements into `entry`. downloads: uv's cache. Raises AppError with uv's message."""
     variables, flags = installer_settings(os.environ, has_own_index=needs.has_own_index)
-    uv = _Uv(needs.folder, variables | {"UV_CACHE_DIR": str(downloads), "NO_COLOR": "1"}, on_output)
+    uv = _Uv(needs.folder, entry, variables | {"UV_CACHE_DIR": str(downloads), "NO_COLOR": "1"}, on_output)
     await uv.run("venv", "--quiet", "--no-project", "--python", needs.python, str(entry / VENV))
     overrides = entry / "overrides.txt"
     extras = f"[{','.join(sorted(needs.meshnode_extras))}]" if needs.meshnode_extras else ""
@@ -63,6 +65,7 @@ async def install(needs: Requirements, entry: Path, downloads: Path, on_output: 
 @dataclass
 class _Uv:
     folder: Path
+    target: Path
     variables: dict[str, str]
     on_output: Callable[[bytes], None]
 
@@ -79,6 +82,7 @@ class _Uv:
         )
         assert process.stdout is not None
         output, pending = "", b""
+        watcher = asyncio.create_task(self._kill_before_the_disk_is_full(process))
         try:
             while (chunk := await process.stdout.read(_LINE_BYTES)) or pending:
                 pending += chunk  # whole lines, so that a secret is never split before it is redacted
@@ -88,12 +92,26 @@ class _Uv:
                 output, pending = (output + text)[-_LINE_BYTES:], pending[end:]
             await process.wait()
         finally:
+            is_disk_full = watcher.done()
+            watcher.cancel()
             if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.killpg(process.pid, signal.SIGKILL)
+                _kill(process)
                 await process.communicate()
+        if process.returncode and is_disk_full:
+            raise AppError(f"the project's packages could not be installed: free disk space for {self.target.parent}")
         if process.returncode:
             raise AppError(f"the project's packages could not be installed: {_message(output, process.returncode)}")
+
+    async def _kill_before_the_disk_is_full(self, process: asyncio.subprocess.Process) -> None:
+        while not is_nearly_full(self.target):  # noqa: ASYNC110 - there is no event for this
+            await asyncio.sleep(_DISK_CHECK_S)
+        _kill(process)
+
+
+def _kill(process: asyncio.subprocess.Process) -> None:
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
 
 
 def _message(output: str, code: int) -> str:

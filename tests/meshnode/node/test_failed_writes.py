@@ -3,16 +3,20 @@
 import contextlib
 import shutil
 import subprocess
+import sys
 
 import pytest
 
 from meshnode.cli.doctor import _check_component
 from meshnode.core.host import failed_writes
-from meshnode.evaluation.store import buffered_writer
+from meshnode.errors import AppError, StorageError
+from meshnode.evaluation.store import buffered_writer, open_runs
+from meshnode.evaluation.store.pruning import prune
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.request_types import Origin, Usage
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from meshnode.runs import load, newest
+from meshnode.workers.deploy.installer import _Uv
 from tests.e2e.app import app
 from tests.waiting import until
 
@@ -68,7 +72,7 @@ async def test_runs_survive_a_full_disk(disk, nodes, monkeypatch, scheme):
         result = await node.evaluate("reverse", examples)
         assert (result.score, result.run) == (100.0, None)
         assert "was not kept" in result.to_json()["save_error"]
-    assert other.health()["storage"]["status"] == "off"
+    assert other.health()["storage"]["unwritten"] == []
     await recover(node, disk / "filler")
     assert [run.state for run in newest()] == ["done", "done"]
     for run in newest():
@@ -129,3 +133,38 @@ async def test_a_failed_snapshot_is_reported_until_one_succeeds(disk, nodes, mon
     filler.unlink()
     await node.variables.set("n", 2)
     await until(lambda: node.health()["storage"]["status"] == "ok", "the next snapshot")
+
+
+@pytest.mark.parametrize("scheme", ["sqlite:///", "file://"])
+async def test_runs_leave_room_for_the_raft_log(disk, nodes, monkeypatch, scheme):
+    monkeypatch.setenv("MESHNODE_RUNS", url := f"{scheme}{disk}/runs")
+    node = await nodes.start("one", data_dir=disk / "data")
+    await node.variables.register("text", str, "")
+    assert node.health()["storage"]["status"] == "ok"
+    with contextlib.closing(open_runs(url)) as store:
+
+        def add_run(size):
+            run_id = store.create_run("qa").run_id
+            store.end_run(run_id, "done")
+            store.checkpoint(run_id, 0, bytes(size))
+
+        for size in (1 << 20, 1 << 16):
+            with pytest.raises(StorageError, match="meshnode runs prune"):  # noqa: PT012
+                while True:
+                    add_run(size)
+        assert f"the run store {disk}/runs is full" in node.health()["storage"]["problem"]
+        for number in range(100):  # more than the log has preallocated
+            await node.variables.set("text", f"{number} {'x' * 30_000}")
+
+        assert prune(store, max_bytes=2 << 20)
+        store.shrink()
+        add_run(1 << 16)
+        assert node.health()["storage"]["status"] == "ok"
+
+
+async def test_a_package_install_is_stopped_before_the_disk_is_full(disk):
+    (disk / "filler").write_bytes(bytes(13 << 20))
+    with pytest.raises(AppError, match="free disk space"):
+        await _Uv(disk, disk, {"UV_NO_CACHE": "1"}, print).run(
+            "run", "--no-project", "-p", sys.executable, "sleep", "60"
+        )
