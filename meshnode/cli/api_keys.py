@@ -47,6 +47,8 @@ def add(
     if programs:  # nodes of earlier releases reject the field
         body["programs"] = [program.strip() for given in programs for program in given.split(",")]
     created = post(_chosen(node), "/models/keys", body)
+    if warning := created.pop("warning", None):
+        print_status(f"warning: {warning}")
     if as_json:
         print_json(created)
         return

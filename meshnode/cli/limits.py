@@ -37,6 +37,8 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
     request |= {name: value for name, value in given.items() if value == 0 and value is not False}
     if request:
         rules = post(node, "/models/limits", request)
+        if warning := rules.pop("warning", None):
+            print_status(f"warning: {warning}")
         if as_json:
             print_json(rules)
         else:

@@ -34,6 +34,7 @@ from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
+from meshnode.state.replication.steadiness import is_memory_only
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -408,6 +409,8 @@ class LimitService:
         if self._audited.get(account) != rules:
             self._audited[account] = rules
             log.info("limit committed", account=account, limits=format_limits(rules))
+            if rules.money and is_memory_only(self._mesh.members()):
+                log.warning("no voter has a --data-dir, so a budget's spend is lost if all nodes stop", account=account)
             with acting_as(Actor("configuration")):
                 audit("limit.remove" if rules == NONE else "limit.set", target=account, **limit_fields(rules))
 

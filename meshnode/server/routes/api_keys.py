@@ -22,6 +22,7 @@ from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.authentication import new_personal_key
 from meshnode.server.gateway.key_scope import models_of, programs_of, scope_of
 from meshnode.server.node_protocol import ServedNode
+from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
 
@@ -81,7 +82,8 @@ class ApiKeyRoutes:
         now = time.time()
         expires_at = None if body.expires_in_s is None else now + body.expires_in_s
         key = ApiKey(body.name, digest, now, expires_at, scope_of(body.models, body.programs), body.read)
-        return json_response({"key": secret, **await self._commit("key.add", body.name, AddKey(key))})
+        added = await self._commit("key.add", body.name, AddKey(key))
+        return json_response({"key": secret, **added, **persistence_warning(self._node, "this key is lost")})
 
     async def revoke(self, request: Request) -> Response:
         """Revoke a personal key on all nodes."""

@@ -33,6 +33,7 @@ from meshnode.jobs.reader import JobResult
 from meshnode.optimisation.history import KIND as OPTIMISATION
 from meshnode.optimisation.results import OptimisationResult
 from meshnode.server.node_protocol import ServedNode
+from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes.evaluate import LineBody, decode_options, read_examples
@@ -90,9 +91,7 @@ class DetachedRunRoutes:
         if work.cancelled():
             raise InvalidInput("the client disconnected during the submission")
         status = msgspec.structs.asdict(await work.result().progress())
-        if self._node.config.data_dir is None and self._node.mesh.me.node_id in self._node.status()["voters"]:
-            status["warning"] = "this voter has no --data-dir, so the run may not resume if all nodes stop"
-        return json_response(status, 202)
+        return json_response(status | persistence_warning(self._node, "the run may not resume"), 202)
 
     async def _upload(self, body: LineBody) -> RunHandle:
         options = decode_options(await anext(body.lines(), b""), SubmitOptions)

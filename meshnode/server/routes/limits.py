@@ -37,6 +37,7 @@ from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.models.limits.user_accounts import USER
 from meshnode.server.node_protocol import ServedNode
+from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
 
@@ -109,7 +110,8 @@ class LimitRoutes:
         known = state.machine.ledger.get(account)
         limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
         audit("limit.set", target=account, **limit_fields(limited.rules))
-        return json_response(limit_fields(limited.rules))
+        lost = "this budget and its spend are lost" if limited.rules.money else "this limit is lost"
+        return json_response(limit_fields(limited.rules) | persistence_warning(self._node, lost))
 
     async def spent(self, request: Request) -> Response:
         """Return the total spend of all nodes, including departed ones. `?by=run&only=RUN` selects one run."""

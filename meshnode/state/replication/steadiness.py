@@ -50,6 +50,17 @@ def keeps_vote(member: Member) -> bool:
     return rank(member) == STEADY and not member.diskless and not member.retiring
 
 
+def is_intermittent(member: Member) -> bool:
+    """Whether a member is expected to sleep or end without notice, so that its absence needs no attention."""
+    return rank(member) == NEVER or (member.voter != "always" and (member.battery or member.batch_job))
+
+
+def is_memory_only(members: Iterable[Member]) -> bool:
+    """Whether the votes go to nodes without a data directory, so that the shared state ends with their processes."""
+    steadiest = min((one for one in members if not one.retiring), key=lambda one: rank(one) or STEADY, default=None)
+    return steadiest is not None and steadiest.diskless
+
+
 def can_take_over(successor: Member, leaver: Member) -> bool:
     """Whether the last voter may hand its vote to `successor` when it retires.
 

@@ -226,3 +226,16 @@ async def test_changes_and_rejections_are_audited(team: Team) -> None:
     ]
     assert {record["client"] for record in audited} == {"127.0.0.1"}
     assert key not in json.dumps(audited)
+
+
+@pytest.mark.parametrize("server", [{}, {"voter": "never", "data_dir": "data"}, {"data_dir": "data"}])
+async def test_keys_and_budgets_warn_unless_a_voter_stores_them(team: Team, tmp_path: Path, server: dict) -> None:
+    is_stored = set(server) == {"data_dir"}
+    await team.node("server", **server | ({"data_dir": tmp_path / "data"} if server else {}))
+    with capture_logs() as logs:
+        node = await team.node("diskless", limits={"user": {"bob": {"budget_usd": 5}}})
+        await until(lambda: any(one["event"] == "limit committed" for one in logs), "the configured budget")
+    assert any("--data-dir" in one["event"] for one in logs) != is_stored
+    for path, body in (("/models/keys", {"name": "alice"}), ("/models/limits", {"user": "alice", "budget_usd": 20})):
+        response = (await team.send(node, path, body)).raise_for_status()
+        assert ("--data-dir" in response.json().get("warning", "")) != is_stored
