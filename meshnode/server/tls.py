@@ -12,14 +12,19 @@ from typing import NamedTuple
 from meshnode.errors import ConfigError
 
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
+_NEVER = 253_402_300_799.0  # X.509's date for no expiry: the end of the year 9999
 _MISMATCHES = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
 class ServerTls(NamedTuple):
-    """A server's TLS context, and the SHA-256 fingerprint of its certificate, which the local CLI pins."""
+    """A server's TLS context, and the SHA-256 fingerprint of its certificate, which the local CLI pins.
+
+    expires: the Unix time of the earliest expiry in its chain.
+    """
 
     context: ssl.SSLContext
     fingerprint: str
+    expires: float
 
 
 def load_tls(cert_file: Path | None, key_file: Path | None) -> ServerTls | None:
@@ -28,8 +33,8 @@ def load_tls(cert_file: Path | None, key_file: Path | None) -> ServerTls | None:
         return None
     if cert_file is None or key_file is None:
         raise ConfigError("TLS needs both a certificate and its key: --tls-cert FILE --tls-key FILE")
-    leaf = _PEM_CERTIFICATE.search(_read(cert_file, "TLS certificate"))
-    if leaf is None:
+    chain = _PEM_CERTIFICATE.findall(_read(cert_file, "TLS certificate"))
+    if not chain:
         raise ConfigError(f"TLS certificate {cert_file} holds no certificate; give --tls-cert a PEM file")
     if b"PRIVATE KEY-----" not in _read(key_file, "TLS key"):
         raise ConfigError(f"TLS key {key_file} holds no private key; give --tls-key a PEM file")
@@ -46,7 +51,17 @@ def load_tls(cert_file: Path | None, key_file: Path | None) -> ServerTls | None:
         if reason in _MISMATCHES:
             raise ConfigError(f"TLS key {key_file} does not match certificate {cert_file}; use its own key") from None
         raise ConfigError(f"cannot use TLS certificate {cert_file} with key {key_file}: {reason}") from None
-    return ServerTls(context, hashlib.sha256(base64.b64decode(leaf[1])).hexdigest())
+    certificates = list(map(base64.b64decode, chain))
+    return ServerTls(context, hashlib.sha256(certificates[0]).hexdigest(), min(map(_expires, certificates)))
+
+
+def _expires(certificate: bytes) -> float:
+    from cryptography import x509  # slow to import
+
+    try:
+        return x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp()
+    except (ValueError, x509.InvalidVersion):  # OpenSSL, which serves it, is more lenient
+        return _NEVER
 
 
 def _read(path: Path, label: str) -> bytes:

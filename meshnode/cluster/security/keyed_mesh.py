@@ -73,6 +73,12 @@ class MeshSecurity:
             "revoked": sorted(self.authority.revoked),
         }
 
+    @property
+    def certificate_expires(self) -> float | None:
+        """The Unix time at which this node's certificate expires, or None if it has none."""
+        certificate = read_certificate(self.authority.certificate) if self._ca is not None else None
+        return None if certificate is None else certificate.expires
+
     async def watch_certificates(self) -> None:
         """Disconnect members whose certificates expire, and retry a failed write of the revocation list."""
         while self._ca is not None:
