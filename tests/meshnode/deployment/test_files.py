@@ -107,6 +107,10 @@ def test_systemd_unit_is_valid_and_its_settings_load(tmp_path: Path, monkeypatch
     parser.optionxform = str  # type: ignore[assignment,method-assign] # as the standard library documents it
     parser.read_string(text)
     assert parser["Service"]["ExecStart"] == "/opt/meshnode/bin/meshnode start"
+    assert parser["Service"]["OOMPolicy"] == "continue"
+    assert not {"PrivateDevices", "DevicePolicy", "DeviceAllow", "ProtectClock"} & set(
+        parser["Service"]
+    )  # they hide GPUs
     for line in text.splitlines():
         if line.startswith("Environment="):
             variable, _, value = line.removeprefix("Environment=").partition("=")
