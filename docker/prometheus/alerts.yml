@@ -1,9 +1,15 @@
 # Alert rules: severity "page" is urgent, "ticket" can wait. Tested by tests/e2e/test_prometheus.py.
+# Laptops, batch jobs and other intermittent hosts may sleep or end without an alert.
 groups:
   - name: meshnode
     rules:
+      # A sleeping host exports nothing, so its last value is repeated for as long as it is a scrape target.
+      - record: instance:meshnode_intermittent:last
+        expr: >-
+          meshnode_intermittent
+          or (last_over_time(instance:meshnode_intermittent:last[1d]) and on (job, instance) up)
       - alert: MeshnodeDown
-        expr: up{job="meshnode"} == 0
+        expr: up{job="meshnode"} == 0 unless on (job, instance) instance:meshnode_intermittent:last == 1
         for: 1m
         labels: {severity: page}
         annotations:
@@ -23,12 +29,36 @@ groups:
           summary: "{{ $labels.instance }} can't write its log"
           action: "The disk is full or broken. Free space or replace it, then restart the node; it will catch up."
       - alert: MeshnodeMembersDead
-        expr: meshnode_members{state="dead"} > 0
+        expr: meshnode_servers{state="dead"} > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has seen {{ $value }} members dead for 5 minutes"
+          summary: "{{ $labels.instance }} has seen {{ $value }} servers dead for 5 minutes"
           action: "List them with meshnode members, then restart them or let them expire."
+      - alert: MeshnodeVoterDown
+        # Laptops vote only in a mesh without a server.
+        expr: max(meshnode_raft_voters_down unless on (job, instance) meshnode_intermittent == 1) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} voters have been down for 15 minutes, so the mesh tolerates fewer failures"
+          action: "meshnode health names them. Restart them, or add a server to replace them."
+      - alert: MeshnodeNoFailureTolerance
+        # A mesh with one voter never tolerates a failure, and needs no alert for that.
+        expr: >-
+          count(meshnode_raft_failure_tolerance == 0 and meshnode_raft_voters_down > 0
+          unless on (job, instance) meshnode_intermittent == 1) > 0
+        for: 1h
+        labels: {severity: page}
+        annotations:
+          summary: "For an hour, one more failed voter would have stopped all writes"
+          action: "meshnode health names the voters that are down. Restart them, or add a server to replace them."
+      - alert: MeshnodeCertificateExpires
+        expr: meshnode_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }}: the {{ $labels.kind }} certificate expires within 30 days"
+          action: "meshnode health gives the date, and says how to renew it."
       - alert: MeshnodeLeaderChangesOften
         expr: increase(meshnode_raft_leader_changes_total[10m]) > 4
         labels: {severity: ticket}
@@ -111,6 +141,7 @@ groups:
           action: "meshnode ecosystems shows why it exits. Fix the cause, then run: meshnode ecosystems restart {{ $labels.role }}"
       - alert: MeshnodeRunStuck
         expr: meshnode_detached_run_wait_seconds > 600
+        for: 1m # a laptop that has just woken has waited long, too
         labels: {severity: ticket}
         annotations:
           summary: "A detached run on {{ $labels.instance }} has waited for over 10 minutes without progress"

@@ -7,7 +7,7 @@ tests:
       - {series: 'up{job="meshnode", instance="a"}', values: "1 0x40"}
       - {series: 'meshnode_raft_has_leader{instance="a"}', values: "1x4 0x40"}
       - {series: 'meshnode_wal_failed{instance="a"}', values: "0x4 1x40"}
-      - {series: 'meshnode_members{instance="a", state="dead"}', values: "0x4 1x40"}
+      - {series: 'meshnode_servers{instance="a", state="dead"}', values: "0x4 1x40"}
       - {series: 'meshnode_worker_given_up{instance="a"}', values: "0x4 1x40"}
       - {series: 'meshnode_raft_leader_changes_total{instance="a"}', values: "0+1x44"}
     alert_rule_test:
@@ -40,7 +40,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a, state: dead}
             exp_annotations:
-              summary: "a has seen 1 members dead for 5 minutes"
+              summary: "a has seen 1 servers dead for 5 minutes"
               action: "List them with meshnode members, then restart them or let them expire."
       - eval_time: 8m
         alertname: MeshnodeWorkerGivenUp
@@ -53,7 +53,7 @@ tests:
     input_series:
       - {series: 'up{job="meshnode", instance="a"}', values: "1x60"}
       - {series: 'meshnode_raft_has_leader{instance="a"}', values: "1x60"}
-      - {series: 'meshnode_members{instance="a", state="dead"}', values: "0x60"}
+      - {series: 'meshnode_servers{instance="a", state="dead"}', values: "0x60"}
       - {series: 'meshnode_raft_leader_changes_total{instance="a"}', values: "1x60"}
       - {series: 'meshnode_raft_proposals_failed_total{instance="a"}', values: "0x60"}
       - {series: 'meshnode_channel_dropped_total{instance="a", channel="telemetry", reason="oldest"}', values: "0+500x60"}
@@ -160,3 +160,56 @@ tests:
             exp_annotations:
               summary: "No node has continued 2 detached runs for 10 minutes"
               action: "meshnode runs status shows why. Start a node that has a copy."
+  - name: a laptop sleeps for 80 minutes, then a server fails
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meshnode", instance="laptop"}', values: "1x9 0x90"}
+      - {series: 'meshnode_intermittent{job="meshnode", instance="laptop"}', values: "1x9 stale"}
+      - {series: 'up{job="meshnode", instance="server"}', values: "1x90 0x10"}
+      - {series: 'meshnode_intermittent{job="meshnode", instance="server"}', values: "0x90 stale"}
+      - {series: 'meshnode_members{job="meshnode", instance="server", state="dead"}', values: "0x9 1x90"}
+      - {series: 'meshnode_servers{job="meshnode", instance="server", state="dead"}', values: "0x90"}
+      # In a mesh of laptops, the sleeping one is a voter.
+      - {series: 'meshnode_intermittent{job="meshnode", instance="awake"}', values: "1x100"}
+      - {series: 'meshnode_raft_voters_down{job="meshnode", instance="awake"}', values: "0x9 1x90"}
+      - {series: 'meshnode_raft_failure_tolerance{job="meshnode", instance="awake"}', values: "1x9 0x90"}
+    promql_expr_test:
+      - {expr: "count_over_time(ALERTS[89m])", eval_time: 89m, exp_samples: []}
+    alert_rule_test:
+      - eval_time: 95m
+        alertname: MeshnodeDown
+        exp_alerts:
+          - exp_labels: {severity: page, job: meshnode, instance: server}
+            exp_annotations:
+              summary: "server is not responding"
+              action: "Check the process and the end of its log. The mesh continues without it."
+  - interval: 1m
+    input_series:
+      - {series: 'meshnode_raft_voters_down{instance="a"}', values: "1x5 0x3 1x80"}
+      - {series: 'meshnode_raft_failure_tolerance{instance="a"}', values: "0x5 1x3 0x80"}
+      - {series: 'meshnode_certificate_expiry_timestamp_seconds{instance="a", kind="tls"}', values: "2593800x80"}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: MeshnodeVoterDown, exp_alerts: []} # the first was a reboot
+      - {eval_time: 20m, alertname: MeshnodeCertificateExpires, exp_alerts: []}
+      - {eval_time: 65m, alertname: MeshnodeNoFailureTolerance, exp_alerts: []}
+      - eval_time: 30m
+        alertname: MeshnodeVoterDown
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: "1 voters have been down for 15 minutes, so the mesh tolerates fewer failures"
+              action: "meshnode health names them. Restart them, or add a server to replace them."
+      - eval_time: 75m
+        alertname: MeshnodeNoFailureTolerance
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "For an hour, one more failed voter would have stopped all writes"
+              action: "meshnode health names the voters that are down. Restart them, or add a server to replace them."
+      - eval_time: 40m
+        alertname: MeshnodeCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a, kind: tls}
+            exp_annotations:
+              summary: "a: the tls certificate expires within 30 days"
+              action: "meshnode health gives the date, and says how to renew it."

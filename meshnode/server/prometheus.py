@@ -24,6 +24,7 @@ from meshnode.models.limits.spend_records import SpendTotal
 from meshnode.recovery import Category
 from meshnode.server.health import why_not_ready
 from meshnode.server.node_protocol import ServedNode
+from meshnode.state.replication.steadiness import is_intermittent
 
 
 def exporter(node: ServedNode) -> Callable[[], bytes]:
@@ -45,15 +46,17 @@ class _NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics."""
         status = self._node.status()
-        workers = self._node.health().get("workers") or {}
+        health = self._node.health()
+        workers = health.get("workers") or {}
         yield from _members(self._node, workers)
         yield from _workers(workers)
-        yield from _models((self._node.health().get("model") or {}).get("models") or ())
+        yield from _models((health.get("model") or {}).get("models") or ())
         own = self._node.ready.get("node_id")
         yield from _endpoints(offer for node_id, offer in self._node.models.offers() if node_id == own)
         yield from _roles(self._node.ecosystems.describe())
-        yield from _decisions((self._node.health().get("controllers") or {}).get("decisions") or {})
+        yield from _decisions((health.get("controllers") or {}).get("decisions") or {})
         yield from _spending(self._node.models.spending.totals.values())
+        yield _certificates((health.get("certificates") or {}).get("expires") or {})
         yield from _consensus(status)
         yield from _channels(status.get("channels") or {})
         yield from _evaluations(status.get("evaluated") or {})
@@ -65,11 +68,17 @@ class _NodeCollector(Collector):
 def _members(node: ServedNode, workers: Mapping[str, Any]) -> Iterator[Metric]:
     members = node.members()
     by_state = GaugeMetricFamily("meshnode_members", "Nodes this node knows, by state.", labels=["state"])
+    servers = GaugeMetricFamily("meshnode_servers", "Members that are not intermittent, by state.", labels=["state"])
     for state in get_args(MemberState):
-        by_state.add_metric([state], sum(member.state == state for member in members))
-    yield by_state
+        in_state = [member for member in members if member.state == state]
+        by_state.add_metric([state], len(in_state))
+        servers.add_metric([state], sum(not is_intermittent(member) for member in in_state))
+    yield from (by_state, servers)
     me = next((member for member in members if member.node_id == node.ready.get("node_id")), None)
     if me is not None:
+        yield GaugeMetricFamily(
+            "meshnode_intermittent", "1 if this host may sleep or end without notice.", value=is_intermittent(me)
+        )
         yield GaugeMetricFamily(
             "meshnode_worker_slots",
             "Maximum concurrent tasks on this node's workers.",
@@ -191,6 +200,15 @@ def _spending(sums: Iterable[SpendTotal]) -> Iterator[Metric]:
         tokens.add_metric([one.name, "prompt"], one.prompt)
         tokens.add_metric([one.name, "completion"], one.completion)
     yield from (money, unconfirmed, tokens)
+
+
+def _certificates(expires: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(
+        "meshnode_certificate_expiry_timestamp_seconds", "When this node's certificates expire.", labels=["kind"]
+    )
+    for kind, end in expires.items():
+        family.add_metric([kind], end)
+    return family
 
 
 def _consensus(status: Mapping[str, Any]) -> Iterator[Metric]:

@@ -196,6 +196,7 @@ def scrape_while_busy(watched: NodeScraper, rows: list[dict[str, Any]]) -> Serie
 MOVES: list[tuple[str, dict[str, str], str, str]] = [
     ("meshnode_members", {"state": "alive"}, "working", "orphaned"),
     ("meshnode_members", {"state": "dead"}, "working", "orphaned"),
+    ("meshnode_servers", {"state": "dead"}, "working", "orphaned"),
     ("meshnode_raft_has_leader", {}, "working", "orphaned"),
     ("meshnode_raft_term", {}, "working", "healed"),
     ("meshnode_raft_commit_index", {}, "began", "working"),
