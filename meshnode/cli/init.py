@@ -32,7 +32,7 @@ def sums():
 '''
 SUMS = ("1 + 2", "7 - 4", "8 + 5", "20 + 22", "9 - 9", "3 + 0", "6 + 6", "12 + 30", "15 + 1", "40 + 2")
 README = """\
-    meshnode start --app app:app --mesh-key mesh.key   # start a node; continue in a second terminal
+    meshnode start --app app:app --mesh-key mesh.key --data-dir mesh-data    # a node; continue in a second terminal
     meshnode eval sums dev.jsonl --metric exact        # the score is 80: app.py can't subtract
     meshnode reload --all                              # after you add subtraction; then evaluate again
     meshnode start --port 0 --name second --seed 127.0.0.1:7700 --app app:app --mesh-key mesh.key    # a second node
@@ -57,7 +57,7 @@ def init(directory: Path, as_json: bool) -> None:
             f"{directory.resolve()} already contains {', '.join(taken)}; choose a new folder: meshnode init DIR"
         )
     if not os.path.lexists(directory / ".gitignore"):
-        files[".gitignore"] = "mesh.key\n"
+        files[".gitignore"] = "mesh.key\nmesh-data/\n"
     written = list(files)
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -73,7 +73,8 @@ def init(directory: Path, as_json: bool) -> None:
         return
     go_there = "" if directory == Path() else f"cd {shlex.quote(str(directory))} && "
     print_status(f"wrote {', '.join(written)}. Keep mesh.key secret and out of version control.")
-    print_status(f"Next (see README.md): {go_there}meshnode start --app app:app --mesh-key mesh.key")
+    start = "meshnode start --app app:app --mesh-key mesh.key --data-dir mesh-data"
+    print_status(f"Next (see README.md): {go_there}{start}")
 
 
 def _example(question: str) -> str:

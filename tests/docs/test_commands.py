@@ -86,6 +86,12 @@ def test_commands_in_blocks_parse() -> None:
     assert refused == []
 
 
+def test_every_recipe_starts_its_node_with_a_data_directory() -> None:
+    """Otherwise a restart deletes its keys and budgets. Batch jobs do not vote, and need none."""
+    starts = [(block, argv) for block, argv in lines() if argv[:1] == ["start"] and "#SBATCH" not in block.text]
+    assert [str(block) for block, argv in starts if "--data-dir" not in argv] == []
+
+
 def test_commands_within_text_exist_with_their_flags() -> None:
     unknown = []
     for piece in (piece for page in PAGES for piece in code(page)):

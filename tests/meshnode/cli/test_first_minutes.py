@@ -22,7 +22,7 @@ async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: Comman
     made = await meshnode.run("init")
     assert (made.code, "meshnode start --app app:app --mesh-key mesh.key" in made.err) == (0, True)
     assert (tmp_path / "mesh.key").stat().st_mode & 0o077 == 0
-    assert (tmp_path / ".gitignore").read_text() == "mesh.key\n"
+    assert (tmp_path / ".gitignore").read_text() == "mesh.key\nmesh-data/\n"
     scored = await meshnode.run("eval", "sums", "dev.jsonl", "--metric", "exact", "--app", "app:app", "--json")
     assert (scored.json["score"], scored.json["failed"]) == (80.0, 0)
     for line in (tmp_path / "README.md").read_text().splitlines():
