@@ -37,6 +37,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     accepts_apps: whether it runs code that members send; None for a release without jobs.
     default_cache: it holds a shard of the response cache without having been given a size.
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
+    started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     accepts_apps: bool | None = None
     default_cache: bool = False
     retiring: bool = False
+    started: int = 0
 
 
 class MemberChange(msgspec.Struct, frozen=True):

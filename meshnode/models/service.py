@@ -422,6 +422,7 @@ class Models:
         """Fetch all offers from one member, then track membership changes until cancelled."""
         changes = self._mesh.watch()
         self._names = {member.node_id: member.name for member in self._mesh.members()}
+        started = {member.node_id: member.started for member in self._mesh.members()}
         for member in self._mesh.members():
             self._add_new_node(member)
         try:
@@ -433,6 +434,7 @@ class Models:
             if member.state in ("dead", "left"):
                 self._peers.forget(member.node_id, has_crashed=member.state == "dead")
                 self._names.pop(member.node_id, None)
+                started.pop(member.node_id, None)
                 if not self._peer_requests.in_flight[member.node_id]:
                     del self._peer_requests.in_flight[member.node_id]
                 if len(self._left) > MAX_LEFT:
@@ -441,7 +443,11 @@ class Models:
                 continue
             self._names[member.node_id] = member.name
             self._left.discard(member.node_id)
-            if change.before != member.state and member.state == "alive":
+            has_restarted = started.get(member.node_id, member.started) != member.started
+            started[member.node_id] = member.started
+            if has_restarted:  # its old offers would outrank the new ones if its clock was set back
+                self._peers.forget(member.node_id)
+            if member.state == "alive" and (has_restarted or change.before != "alive"):
                 self._changed.set()  # a new or returning member needs our offers
                 self._add_new_node(member)
 

@@ -95,7 +95,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)
         end_founding(config.data_dir)
         if config.role == "node" and config.seeds:
-            self.supervisor.start("seeds", lambda: retry_seeds(self.membership, config.seeds))
+            self.supervisor.start("seeds", self._retry_seeds)
         if config.role == "node" and self.secured is not None:
             seeds = () if founded else config.seeds
             self.supervisor.start("invitations", lambda: invite_departed(self.membership, seeds))
@@ -116,6 +116,14 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             self.supervisor.start("discover local models", self.models.run_discovery)
         if self.controllers is not None:
             self.supervisor.start("controllers", self.controllers.run)
+
+    async def _retry_seeds(self) -> None:
+        await retry_seeds(
+            self.membership,
+            self.config.seeds,
+            has_leader=lambda: self.replication.status().leader is not None,
+            resolve=self.network.resolve,
+        )
 
     async def register_variables(self) -> None:
         """Wait for the first sync, register the variables that the app declares, and wait briefly for the commit."""

@@ -1,4 +1,4 @@
-"""Finds a node's mesh again: retries the seeds while it is alone, and invites restarted peers back.
+"""Finds a node's mesh again: retries the seeds while it is alone or has no leader, and invites restarted peers back.
 
 Gossip only retries members that it remembers as dead, and only within one mesh. That misses a seed that left or moved,
 and a founder that restarted without its state (see `former_mesh`).
@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from meshnode.cluster.membership.service import Membership
+from meshnode.cluster.membership.udp_transport import SocketAddress, address_of
 from meshnode.core.addresses import is_virtual
 from meshnode.core.backoff import backoff_delay
-from meshnode.errors import JoinError
+from meshnode.errors import ConfigError, JoinError
 from meshnode.mesh import Member
 
 INVITE_INTERVAL_S = 2.0
@@ -23,12 +24,28 @@ INVITERS = 3  # so that the traffic does not grow with the mesh
 RETRY_S, RETRY_MAX_S, ATTEMPT_S = 2.0, 15.0, 5.0
 
 
-async def retry_seeds(membership: Membership, seeds: Sequence[str]) -> None:
-    """Contact the seeds, with backoff, whenever no other node is alive. Runs until cancelled."""
+async def retry_seeds(
+    membership: Membership,
+    seeds: Sequence[str],
+    *,
+    has_leader: Callable[[], bool],
+    resolve: Callable[[str], Awaitable[list[SocketAddress]]],
+) -> None:
+    """Contact the seeds, with backoff, whenever no other node is alive or there is no leader. Runs until cancelled."""
     backoff_s, has_had_peers = RETRY_S, False
     while True:
-        if len(_live_nodes(membership.members())) > 1:
-            backoff_s, has_had_peers = RETRY_S, True
+        is_alone = len(_live_nodes(membership.members())) <= 1
+        has_had_peers |= not is_alone
+        if not is_alone and has_leader():
+            backoff_s = RETRY_S
+        elif not is_alone:
+            for seed in seeds:  # one at a time, because a join ends with the first response
+                with contextlib.suppress(JoinError, ConfigError, OSError):
+                    async with asyncio.timeout(ATTEMPT_S):
+                        addresses = {seed, *map(address_of, await resolve(seed))}
+                    if addresses.isdisjoint(member.address for member in _live_nodes(membership.members())):
+                        await membership.contact([seed], ATTEMPT_S)
+            backoff_s = backoff_delay(backoff_s, RETRY_MAX_S)
         elif not (has_had_peers and membership.me.outbound_only):  # its uplink reconnects by itself
             with contextlib.suppress(JoinError):
                 await membership.contact(seeds, ATTEMPT_S)

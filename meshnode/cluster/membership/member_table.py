@@ -84,6 +84,7 @@ class MemberEntry:
             accepts_apps=about.accepts_apps,
             default_cache=about.default_cache,
             retiring=about.retiring,
+            started=record.started,
         )
 
 

@@ -113,7 +113,9 @@ class MemberView:
                 self._on_alive(update, decoded, sent)
             case Load():
                 known = self.table.get(decoded.node_id)
-                if known is not None and known is not self.me:
+                if known is self.me:
+                    self._supersede_load(decoded.version)
+                elif known is not None:
                     self._remember(update)
                     if decoded.version >= known.load[0]:
                         self.broadcasts.load.put(decoded.node_id, update)
@@ -126,7 +128,10 @@ class MemberView:
     def apply_load(self, node_id: str, load: LoadNow) -> None:
         """Apply a member's load report unless it is stale."""
         known = self.table.get(node_id)
-        if known is None or known is self.me or load[0] <= known.load[0]:
+        if known is None or load[0] <= known.load[0]:
+            return
+        if known is self.me:
+            self._supersede_load(load[0])
             return
         differs = known.load[1:] != load[1:]
         known.load = load
@@ -162,6 +167,15 @@ class MemberView:
             return
         self.me.load = (version + 1, slots, busy)
         self._emit_change(self.me, self.me.state)
+        self._send_load_soon()
+
+    def _supersede_load(self, version: int) -> None:
+        """Outrank a report from an earlier process, whose versions are higher if the clock has been set back."""
+        if self.me.load[0] < version < REVOKED:  # a fabricated version must not overflow ours
+            self.me.load = (version + 1, *self.me.load[1:])
+            self._send_load_soon()
+
+    def _send_load_soon(self) -> None:
         if self._load_waits:
             return
         self._load_waits = True
@@ -218,14 +232,14 @@ class MemberView:
             return
         if claim is None:
             self.learn(entry.alive, sent=sent)
-            self.apply_load(alive.record.node_id, entry.load)
+            self._merge_load(alive.record, entry.load)
             return
         known = self.table.get(claim.node_id)
         if known is None and alive.record.node_id == claim.node_id:
             self._add_with_claim(entry, alive, claim)
             return
         self.learn(entry.alive, sent=sent)
-        self.apply_load(claim.node_id, entry.load)
+        self._merge_load(alive.record, entry.load)
         if isinstance(claim, Dead) and known is not None and known is not self.me:
             # Exchanged state may be stale: after a partition each side considers the other dead. Downgrade to a
             # suspicion so the member can refute, as memberlist does. Gossip is recent and applies directly.
@@ -233,6 +247,11 @@ class MemberView:
                 self.accuse(known, claim.incarnation)
             return
         self.learn(entry.claim)
+
+    def _merge_load(self, record: Record, load: LoadNow) -> None:
+        known = self.table.get(record.node_id)
+        if known is not None and (known is self.me or known.record.started == record.started):
+            self.apply_load(record.node_id, load)
 
     def reap(self) -> None:
         """Remove dead and departed members whose retention period has expired."""
@@ -293,6 +312,8 @@ class MemberView:
             self.broadcasts.membership.put(record.node_id, update, sent=sent)
             self._emit_change(known, None)
             return
+        if record.started != known.record.started:
+            known.load = NO_LOAD  # the new process has lower load versions if its clock was set back
         known.record, known.alive = record, update
         if supersedes(record.incarnation, "alive", known.incarnation, known.state):
             self._set_state(known, "alive", record.incarnation, b"")

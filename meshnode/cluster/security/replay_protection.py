@@ -73,6 +73,8 @@ class SenderEpochs(Generic[T]):
 
     def timely(self, sent_ms: int, now_ms: int, *, for_this_epoch: bool = False) -> bool:
         """Return whether a datagram is recent enough to open an epoch. `for_this_epoch`: it echoes our epoch."""
+        if now_ms < self.floor_ms and not self._forgot:  # our clock was set back to before our start
+            self.floor_ms = now_ms - int(GRACE_S * 1000)
         # After an eviction, echoing our epoch no longer proves that a datagram is new.
         since_start = for_this_epoch and not self._forgot
         return (since_start or sent_ms > self.floor_ms) and abs(sent_ms - now_ms) <= SKEW_S * 1000

@@ -503,3 +503,23 @@ def test_skipping_idle_ticks_preserves_behaviour(answers: bool) -> None:
     assert idle == steady
     if answers:
         assert wakes <= 1200 / LAN.probe_interval_ticks + 60
+
+
+def test_a_peer_that_restarts_with_an_earlier_clock_reports_its_load() -> None:
+    swim = swim_with(A)
+    drained = (A.started + 5, 0, 0)
+    swim.step(Ping(1, ME.node_id, A.node_id, drained), A.address)
+    restarted = msgspec.structs.replace(A, started=A.started - 500, incarnation=A.incarnation + 1)
+    swim.step(Ping(2, ME.node_id, A.node_id, (restarted.started + 1, 8, 0), [encode(Alive(restarted))]), A.address)
+    swim.answer_exchange(Exchange(encode(Alive(B)), NO_LOAD, entries=[Entry(encode(Alive(A)), b"", 0, drained)]))
+    assert swim.member(A.node_id).slots == 8
+
+
+@pytest.mark.parametrize(("version", "is_outranked"), [(5000, True), (2**64 - 1, False)])
+def test_a_node_outranks_the_load_of_its_earlier_process(version: int, is_outranked: bool) -> None:
+    swim = swim_with(A)
+    swim.set_load(8, 0)
+    earlier = encode(Alive(msgspec.structs.replace(ME, started=4000, incarnation=4000)))
+    entry = Entry(earlier, encode(Left(ME.node_id, 4000)), 0, (version, 0, 0))
+    response, _ = swim.answer_exchange(Exchange(encode(Alive(A)), NO_LOAD, entries=[entry]))
+    assert (response.load[0] > version, response.load[1:]) == (is_outranked, (8, 0))

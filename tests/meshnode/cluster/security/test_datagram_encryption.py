@@ -260,3 +260,9 @@ def test_evicted_epoch_cannot_be_replayed() -> None:
     assert len(epochs) == 2
     assert not epochs.timely(1_000_010, 1_000_100)
     assert epochs.timely(1_000_011, 1_000_100)
+
+
+def test_first_contact_works_after_the_clock_is_set_back_before_the_start() -> None:
+    epochs: SenderEpochs[None] = SenderEpochs(7_200_000)
+    assert epochs.timely(3_600_000, 3_600_000)
+    assert not epochs.timely(3_599_000, 3_600_100)
