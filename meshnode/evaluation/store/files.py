@@ -29,7 +29,7 @@ from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
 from meshnode.core.host.disk_reserve import room_bytes
 from meshnode.core.host.private_files import private_opener
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.store.disk_space import FULL
+from meshnode.evaluation.store.growth_limit import FULL
 from meshnode.evaluation.store.runs import (
     MAX_INDEX,
     Checkpoint,

@@ -25,8 +25,8 @@ from sqlalchemy.pool import StaticPool
 from meshnode.core.host.private_files import create_database_file
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
-from meshnode.evaluation.store.disk_space import FULL, SqliteGrowthLimit
 from meshnode.evaluation.store.filesystem_type import is_shared
+from meshnode.evaluation.store.growth_limit import FULL, SqliteGrowthLimit
 
 BUSY_S = 30  # how long to wait for another process's write to SQLite
 BUSY_PAUSE_S = 0.01
