@@ -25,6 +25,7 @@ from meshnode.models.upstream_errors import NO_SUCH_PATH, error_of
 
 _REJECTED = frozenset({400, 422})
 _NAMES_RESPONSES = re.compile(r"v1/responses|responses api", re.I)
+_ONLY_RESPONSES = re.compile(r"(this|the) model\b.{0,80}\bonly\b", re.I)  # rather than one of its features
 _MISSING_MODEL = re.compile(r"(?<!not a chat )model(?! and thus)", re.I)
 _ROLE_ORDER = re.compile(rb"system|developer|\broles?\b|template", re.I)
 _FOREIGN_REASONING = re.compile(rb"encrypted|\brs_|'reasoning'", re.I)
@@ -110,7 +111,7 @@ class CompatibleChat:
                 raise
             return rejection
         if answer.status < 400:
-            if rejection.status in NO_SUCH_PATH or "only" in _message(rejection):
+            if rejection.status in NO_SUCH_PATH or _ONLY_RESPONSES.match(_message(rejection)):
                 self._profile.apis.discard("chat")
             else:
                 self._profile.tools_need_responses |= bool(chat.get("tools"))

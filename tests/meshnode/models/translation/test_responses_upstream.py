@@ -36,6 +36,8 @@ def streamed(*words: str, is_complete: bool = True) -> StubHandler:
     [
         (rejection("Function tools with reasoning_effort are not supported. Use /v1/responses."), "chat/completions"),
         (rejection("This model is only supported in v1/responses.", 404), "responses"),
+        (rejection("This model is only supported in v1/responses."), "responses"),
+        (rejection("Tools with reasoning are only supported in the Responses API."), "chat/completions"),
         (whole(404, {"detail": "Not Found"}), "responses"),
     ],
 )
