@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.http_client import post, program_path
-from meshnode.cli.output import print_json, reserve_stdout
+from meshnode.cli.output import print_json, print_status, reserve_stdout
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -38,7 +38,10 @@ def run_once(program: str, text: str, options: dict[str, Any], *, node: str | No
     if state is not None:
         path, body = f"{path}/preview", {"inputs": inputs, "state": state}
     query = "" if timeout_s is None else f"?timeout_s={timeout_s}"
-    print_json(post(node, path + query, body, timeout_s=WAIT_S + (timeout_s or 0.0)))
+    response = post(node, path + query, body, timeout_s=WAIT_S + (timeout_s or 0.0))
+    for warning in response.pop("warnings", ()):
+        print_status(f"warning: {warning}")
+    print_json(response)
 
 
 def _call_in_process(program: str, inputs: dict[str, Any], state: Any, timeout_s: float | None, config: Config) -> Any:

@@ -69,14 +69,19 @@ class Programs:
         state: Any = None,
         timeout_s: float | None = None,
         user: str = "",
+        on_warning: Callable[[str], None] | None = None,
     ) -> ProgramResponse:
         """Run a program once, with its promoted state unless `state` is given. user: who pays for its model requests.
+
+        on_warning: receives the ways in which the call differed from one Python process, which are also logged.
 
         Raises RemoteError if the program raised, MeshTimeout, BudgetUsedUp, UnknownMethod or Unreachable.
         """
         timeout_s = self._timeout_of(program) if timeout_s is None else timeout_s
         try:
-            return await call_program(self._mesh, program, inputs, state=state, timeout_s=timeout_s, user=user)
+            return await call_program(
+                self._mesh, program, inputs, state=state, timeout_s=timeout_s, user=user, on_warning=on_warning
+            )
         except RemoteError as error:
             raise error.__cause__ or error from None
 

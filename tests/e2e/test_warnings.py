@@ -10,7 +10,7 @@ APP = "tests.meshnode.workers.plain_python:app"
 VARIABLE, GENERATOR, BUDGET = "module-level variable `bookings`", "random generator", "the budget cannot cover"
 
 
-def test_eval_prints_each_warning_once(cluster: Cluster, tmp_path: Path) -> None:
+def test_commands_print_each_warning_once(cluster: Cluster, tmp_path: Path) -> None:
     # The check only reads the program's code. Should a row run, its request stays on this machine.
     cluster.environment |= {"OPENAI_API_KEY": "", "OPENAI_BASE_URL": "invalid:"}
     cluster.start("a", app=APP, arguments=("--workers", "1", "--data-dir", str(tmp_path / "data")))
@@ -28,6 +28,12 @@ def test_eval_prints_each_warning_once(cluster: Cluster, tmp_path: Path) -> None
     assert GENERATOR not in evaluate("unseeded")[1]
     evaluate("seeded", "--detach", "--name", "draws")
     assert cluster.meshnode("runs", "wait", "draws", check=False).stderr.count(GENERATOR) == 1
+
+    assert cluster.meshnode("run", "agent", "--input", "{}").stderr.count(VARIABLE) == 1
+    search = ("optimize", "stateful", str(data), "--metric", "exact", "--max-trials", "2")
+    cluster.meshnode(*search, "--detach", "--name", "search")
+    assert cluster.meshnode("runs", "wait", "search").stderr.count(VARIABLE) == 1
+    assert cluster.meshnode(*search).stderr.count(VARIABLE) == 1
 
     for flags in ((), ("--detach",), ("--app", APP)):
         assert evaluate("sdk", "--budget", "1", *flags)[1].count(BUDGET) == 1, flags

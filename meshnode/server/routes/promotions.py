@@ -104,10 +104,11 @@ class PromotionRoutes:
     async def _respond(self, request: Request, inputs: dict[str, Any], state: dict[str, Any] | None) -> Response:
         name = request.path_params["name"]
         self._require_offered(name)
+        warnings: list[str] = []
         response = await self._node.programs.call(
-            name, inputs, state=state, timeout_s=_timeout_s(request), user=request.user.user
+            name, inputs, state=state, timeout_s=_timeout_s(request), user=request.user.user, on_warning=warnings.append
         )
-        return json_response(response._asdict())
+        return json_response(response._asdict() | ({"warnings": warnings} if warnings else {}))
 
     def _require_offered(self, name: str) -> None:
         offered = self._node.programs.names()

@@ -30,6 +30,11 @@ def agent() -> Any:
     return lambda inputs: {"done": [tool("alice") for tool in TOOLS]}
 
 
+@app.program("stateful")
+def stateful() -> Any:
+    return lambda inputs, state: {"answer": "b", "done": [tool("alice") for tool in TOOLS]}
+
+
 @app.program("reader")
 def reader() -> Any:
     return lambda inputs: {"price": json.dumps(PRICES)}
