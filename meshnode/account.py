@@ -22,12 +22,13 @@ MAX_STEPS = 200
 MAX_STEP_BYTES = 64 * 1024  # for a step's inputs, and for its outputs
 
 
-class Step(msgspec.Struct, array_like=True, frozen=True):
-    """A named step of a program. Inputs and outputs are JSON, possibly truncated."""
+class Step(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+    """A named step of a program. Inputs and outputs are JSON, possibly truncated. feedback: the metric's on it."""
 
     name: str
     inputs: str = ""
     outputs: str = ""
+    feedback: str = ""
 
 
 class Account(msgspec.Struct, array_like=True):
@@ -75,6 +76,11 @@ def steps(found: Iterable[tuple[str, Any, Any]]) -> None:
     if _recorder.get() is not None:
         for one in found:
             step(*one)
+
+
+def recorded_steps() -> list[Step]:
+    """Return the running program's steps so far. Changes to the list are recorded."""
+    return [] if (recorder := _recorder.get()) is None else recorder._steps
 
 
 def step_of(name: str, inputs: Any, outputs: Any) -> Step:

@@ -78,6 +78,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     pace: awaited before each send, retries included.
     lane: see `RunTask`.
     good_examples: shared by the trials of an optimisation, where a trial in which nothing succeeds just scores 0.
+    traced: rows keep their account, whose steps have the metric's feedback. Needs a journal.
     """
 
     pinned: Mapping[str, Any] | None = None
@@ -89,6 +90,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     pace: Callable[[], Awaitable[None]] | None = None
     lane: int | None = None
     good_examples: GoodExamples | None = None
+    traced: bool = False
 
 
 async def evaluate(
@@ -168,12 +170,12 @@ class Evaluation:
             request=self._request,
             pace=settings.pace,
         )
-        self._scorer = Scorer(settings.metric, self._finish)
+        self._scorer = Scorer(settings.metric, self._finish, traced=settings.traced)
         if settings.predictions and self._scorer.worker_metric is None:
             raise InvalidInput("with `predictions`, give metrics by name; declare a function with @app.metric")
         options = TaskOptions(settings.model or "", settings.cache, metrics=self._scorer.further_metrics)
         needs_options = options != TaskOptions() or settings.predictions or bool(settings.pinned)
-        options = replace_in(options, is_pinned=settings.pinned is not None)
+        options = replace_in(options, is_pinned=settings.pinned is not None, traced=settings.traced)
         self._options = options if settings.run_id or options != TaskOptions() else None
         self._pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
         self._nodes = NodeTracker(
@@ -513,6 +515,7 @@ class Evaluation:
             facts=self._conditions.to_store(facts, has_failed=row.error is not None),
             truncated=reply is not None and reply.observed is not None and reply.observed.truncated,
             uses=() if reply is None or reply.account is None else reply.account.uses,
+            account=reply.account if reply is not None and self._settings.traced else None,
         )
         written = partial(then, row, digest)
         if self._journal is None:

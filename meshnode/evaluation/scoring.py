@@ -10,20 +10,26 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from meshnode.account import Step
 from meshnode.evaluation.failures import budget_error_of, is_infrastructure_failure
 from meshnode.evaluation.metric_results import Metrics, as_list, measure, resolve
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
+from meshnode.evaluation.step_feedback import add_step_feedback
 from meshnode.programs.tasks.result import Scores
 
 METRIC_THREADS = 8
 
 
 class Scorer:
-    """Builds rows and passes each to `finished` on the event loop. A named metric is computed by the workers."""
+    """Builds rows and passes each to `finished` on the event loop. A named metric is computed by the workers.
 
-    def __init__(self, metric: Metrics, finished: Callable[[Row], None]) -> None:
+    traced: add the first metric's feedback to the steps of each reply.
+    """
+
+    def __init__(self, metric: Metrics, finished: Callable[[Row], None], *, traced: bool = False) -> None:
+        self._traced = traced
         names = [one for one in as_list(metric) if isinstance(one, str)]
         self._metric = None if names == as_list(metric) else resolve(metric)
         self.worker_metric = names[0] if self._metric is None and names[0] != NO_METRIC else None
@@ -47,7 +53,8 @@ class Scorer:
             return
         # Copy the context, so that the caller's dspy.context applies in the metric.
         self.measuring += 1
-        work = self._threads.submit(contextvars.copy_context().run, self._measure, example, row)
+        steps = reply.account.steps if self._traced and reply.account is not None else []
+        work = self._threads.submit(contextvars.copy_context().run, self._measure, example, row, steps)
         work.add_done_callback(self._measured)
 
     def close(self) -> None:
@@ -57,10 +64,12 @@ class Scorer:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _measure(self, example: Any, row: Row) -> Row:
+    def _measure(self, example: Any, row: Row, steps: list[Step]) -> Row:
         assert self._metric is not None
         try:
-            return _scored(row, *measure(self._metric, example, row.prediction))
+            scored = _scored(row, *measure(self._metric, example, row.prediction))
+            add_step_feedback(self._metric, example, row.prediction, steps)
+            return scored
         except BaseException as error:  # whatever a user's metric raises, exit() too, is that row's outcome
             return replace(row, error=TaskError.from_exception(error))
 

@@ -64,11 +64,11 @@ def to_finished(row: Row, digest: bytes) -> Finished:
     return Finished(row.index, digest, row.score, row.error is not None, _encode(outcome))
 
 
-def to_row(finished: Finished, *, with_prediction: bool = True) -> Row:
+def to_row(finished: Finished, *, with_prediction: bool = True, with_account: bool = False) -> Row:
     """Decode a row as its evaluation returned it. Raises if it cannot be read."""
     row = _packed_row(finished)
     prediction = unpack(row.prediction) if with_prediction else None
-    return replace(row, prediction=prediction, example=None, at=0.0, account=None)
+    return replace(row, prediction=prediction, example=None, at=0.0, account=row.account if with_account else None)
 
 
 def to_stored_row(finished: Finished) -> Row:

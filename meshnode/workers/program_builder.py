@@ -114,9 +114,16 @@ class Programs:
                     self._building.pop(key, None)
             return program
 
-    def budget_gaps(self, name: str) -> list[str]:
-        """Build a program, and return the requests of it that no budget can limit. Raises as `build` does."""
-        return budget_gaps_of(self.build(name, None).function, self._app.programs[name])
+    def describe(self, name: str, state: bytes | None) -> dict[str, Any]:
+        """Build a program and describe it. Raises as `build` does.
+
+        gaps: its requests that no budget can limit. instructions: None unless its adapter knows them.
+        """
+        function = self.build(name, state).function
+        return {
+            "gaps": budget_gaps_of(function, self._app.programs[name]),
+            "instructions": getattr(function, "find_instructions", lambda: None)(),
+        }
 
     def _now(self, name: str) -> _Declared:
         return self._app.programs.get(name), self._app.lm_builder

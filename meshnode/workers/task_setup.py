@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
-from meshnode.account import AccountRecorder
+from meshnode.account import AccountRecorder, recorded_steps
 from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput
 from meshnode.programs.app import App
@@ -31,7 +31,7 @@ UNSCORED: Scored = None, None
 def ready_program(programs: Programs, task: Task) -> Program | None:
     """Return the task's program, or None if it needs building. For a stored prediction, it returns that prediction."""
     if task.options is not None and task.options.finds_budget_gaps:
-        return Program(task.program, lambda _inputs: {"gaps": programs.budget_gaps(task.program)})
+        return Program(task.program, lambda _inputs: programs.describe(task.program, task.state))
     if task.options is not None and (packed := task.options.prediction) is not None:
         return Program(task.program, lambda _inputs: unpack(packed))
     return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)
@@ -47,7 +47,7 @@ def build_program(app: App, programs: Programs, task: Task) -> Program:
 def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
     """Return the inputs, the metric, and whether the metric may run on the loop. Raises InvalidInput, UnknownMethod."""
     if task.metric is not None:  # before the inputs, so that a task without any can check the metric
-        from meshnode.evaluation import metric_results, metrics
+        from meshnode.evaluation import metric_results, metrics, step_feedback
 
         functions = metric_results.resolve(
             [task.metric, *(task.options.metrics if task.options else ())], metrics.of_app(app)
@@ -69,7 +69,10 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
     def score(prediction: Any) -> Scored:
         if (observer := current_observer.get()) is not None:
             observer.start_scoring()
-        return metric_results.measure(functions, example, prediction)
+        scored = metric_results.measure(functions, example, prediction)
+        if options is not None and options.traced:
+            step_feedback.add_step_feedback(functions, example, prediction, recorded_steps())
+        return scored
 
     return inputs, score, all(any(one is quick for quick in metrics.IMMEDIATE) for one in functions.values())
 

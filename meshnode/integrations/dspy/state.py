@@ -62,7 +62,7 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
             "the state belongs to a program with a different structure; run the same version of the app on all nodes"
         )
     state = {name: value for name, value in state.items() if name not in _NON_PREDICTOR_KEYS}
-    has_instructions = type(state.get(_INSTRUCTIONS)) is str and _INSTRUCTIONS not in predictors
+    has_instructions = type(state.get(_INSTRUCTIONS)) in (str, dict) and _INSTRUCTIONS not in predictors
     instructions = state.pop(_INSTRUCTIONS) if has_instructions else None
     if list(predictors) == ["self"] and "signature" in state:
         state = {"self": state}
@@ -81,13 +81,24 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
         _instruct(predictors, instructions)
 
 
-def _instruct(predictors: Mapping[str, Any], instructions: str) -> None:
-    """Apply the top-level instructions that `optimize` produces."""
-    if len(predictors) != 1:
-        known = ", ".join(predictors) or "none"
-        raise InvalidInput(f"top-level instructions need a program with one predictor; this one has {known}")
-    for predictor in predictors.values():
-        predictor.signature = predictor.signature.with_instructions(instructions)
+def instructions_of(module: Any) -> str | dict[str, str]:
+    """Return a program's instructions in the form of a state's top-level key, without those of compiled submodules."""
+    predictors, free = named_predictors(module), {id(predictor) for predictor in module.predictors()}
+    found = {name: one.signature.instructions for name, one in predictors.items() if id(one) in free}
+    return next(iter(found.values())) if len(found) == len(predictors) == 1 else found
+
+
+def _instruct(predictors: Mapping[str, Any], instructions: str | dict[str, Any]) -> None:
+    """Apply the top-level instructions that `optimize` produces: a string, or strings by predictor name."""
+    known = ", ".join(predictors) or "none"
+    if isinstance(instructions, str):
+        if len(predictors) != 1:
+            raise InvalidInput(f"top-level instructions need a program with one predictor; this one has {known}")
+        instructions = dict.fromkeys(predictors, instructions)
+    if not all(name in predictors and type(text) is str for name, text in instructions.items()):
+        raise InvalidInput(f"instructions must map the names of predictors to strings; this program has {known}")
+    for name, text in instructions.items():
+        predictors[name].signature = predictors[name].signature.with_instructions(text)
 
 
 def _read(data: bytes) -> dict[str, Any]:

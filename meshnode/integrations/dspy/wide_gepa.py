@@ -13,7 +13,8 @@ from dspy.teleprompt.gepa import instruction_proposal
 from dspy.teleprompt.gepa.gepa_utils import DspyAdapter
 
 from meshnode.errors import InvalidInput
-from meshnode.optimisation.reflective.wide_steps import MINIBATCH, WIDTH, BestNewChild, WideSampling
+from meshnode.optimisation.reflective import MINIBATCH, WIDTH
+from meshnode.optimisation.reflective.wide_steps import BestNewChild, WideSampling
 
 Texts = dict[str, str]
 Records = Mapping[str, Sequence[Mapping[str, Any]]]

@@ -113,6 +113,10 @@ class ServedProgram:
             return [f"{lm.model}: it cannot be metered in this process; use a mesh model" for lm in models]
         return [gap for lm in self._known_models() if (gap := why_unmetered(lm))]
 
+    def find_instructions(self) -> str | dict[str, str]:
+        """Return the instructions that an optimiser may rewrite."""
+        return state.instructions_of(self._module)
+
     def _fresh(self) -> Any:
         return self._module if self._keeps == "worker" else self._built.fresh()
 

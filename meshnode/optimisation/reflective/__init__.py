@@ -1,10 +1,16 @@
 """The `gepa` strategy, which runs the `gepa` library (Agrawal et al. 2025) to write instructions from feedback.
 
-    strategy      presents GEPA's loop, which runs in a thread, as a strategy that proposes and learns
-    adapter       GEPA's view of a program: evaluations, and the records that it reflects on
-    side_runs     the minibatches and reflections between trials, stored as rows of the run
-    wide_steps    several proposals in each step, of which one is validated; `mesh.GEPA` uses it too
+    strategy           presents GEPA's loop as a strategy that proposes and learns
+    adapter            runs that loop in a thread, and turns its calls into requests
+    side_runs          the minibatches and reflections between trials, stored as rows of the run
+    reflection_tasks   sends one reflection to its model
+    records            describes rows to the reflection model
+    instructions       reads a DSPy program's instructions from a worker
+    wide_steps         several proposals in each step, of which one is validated; `mesh.GEPA` uses it too
 
 GEPA's own checkpoint is a pickle, and is not used. As in a job, a resumed run starts GEPA again with the same seed, and
 stored rows answer its requests.
 """
+
+WIDTH = 8  # proposals in each step
+MINIBATCH = 3  # examples for each reflection; GEPA's default

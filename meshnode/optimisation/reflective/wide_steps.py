@@ -13,9 +13,6 @@ from typing import Any
 from gepa.strategies.proposal_sampling import ProposalTask
 from gepa.strategies.proposal_selection import BestImprovement
 
-WIDTH = 8
-MINIBATCH = 3  # GEPA's default
-
 
 class WideSampling:
     """A GEPA sampling strategy for up to `width` proposals a step, each on its own minibatch.

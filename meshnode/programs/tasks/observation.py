@@ -29,7 +29,8 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     model: the mesh model for the program's chat requests. cache: False bypasses all response caches. is_pinned: the
     task's variables replace the shared ones. metrics: further metrics. prediction: a packed prediction to score,
     instead of running the program. is_probe: the task repeats an example that has already succeeded. rebuild: call the
-    program's builder again. finds_budget_gaps: only build it, and list the requests that no budget can limit.
+    program's builder again. finds_budget_gaps: only build it, and return `Programs.describe`. traced: add the metric's
+    feedback to its steps.
     """
 
     model: str = ""
@@ -40,6 +41,7 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     is_probe: bool = False
     rebuild: bool = False
     finds_budget_gaps: bool = False
+    traced: bool = False
 
 
 def fact(kind: str, name: str, value: Any) -> Fact:

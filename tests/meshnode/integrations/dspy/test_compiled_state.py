@@ -51,3 +51,15 @@ def test_instructions_are_tried_with_a_program_of_one_predictor(mesh: meshnode.B
     assert program.predict.signature.instructions == "Say it."
     with pytest.raises(meshnode.InvalidInput, match="need a program with one predictor; this one has query, reply"):
         mesh.remote("two_steps", tried.candidate.state)
+
+
+def test_instructions_may_name_their_predictors(mesh: meshnode.BlockingMesh) -> None:
+    before = mesh.remote("two_steps")
+    after = mesh.remote("two_steps", {"instructions": {"reply.predict": "Say it."}})
+    assert after.reply.predict.signature.instructions == "Say it."
+    assert after.query.signature.instructions == before.query.signature.instructions
+    for wrong in ({"answer": "Say it."}, {"query": 1}):
+        with pytest.raises(
+            meshnode.InvalidInput, match="names of predictors to strings; this program has query, reply"
+        ):
+            mesh.remote("two_steps", {"instructions": wrong})
