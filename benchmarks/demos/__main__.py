@@ -10,37 +10,32 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
-from benchmarks.demos import figures, halving, plot, sockets, study
+from benchmarks.demos import figures, plot, random_search, sockets, study
 
 KS = (8, 32)
 PROCESSES = 2
 QUICK_TRAIN = 60
-#: The first tuning seed. Scoring, run count and diversity weight were tuned on these seeds, so they are excluded from
-#: the reported results.
-TUNED_ON = 1000
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.demos", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="two seeds, 4 and 7 validators, no chart")
     parser.add_argument("--seeds", type=int, default=20)
-    parser.add_argument("--k", type=int, nargs="+", default=KS, help="how many demos are chosen")
-    parser.add_argument("--train", type=int, default=halving.TRAIN, help="training examples, for halving")
-    parser.add_argument("--only", choices=("study", "tuning", "halving", "figures", "sockets"))
+    parser.add_argument("--k", type=int, nargs="+", default=KS, help="how many demos the study chooses")
+    parser.add_argument("--data", type=Path, help="the directory with the public files of `random_search`")
+    parser.add_argument("--only", choices=("search", "study", "figures", "sockets"))
     parser.add_argument("--chart", type=Path, default=Path("docs/demos.svg"))
     options = parser.parse_args()
-    wanted = (options.only,) if options.only else ("study", "halving", "sockets", "figures")
+    wanted = (options.only,) if options.only else ("search", "study", "sockets", "figures")
     ks = options.k[:1] if options.quick else options.k
     seeds = range(2 if options.quick else options.seeds)
     with ProcessPoolExecutor(min(PROCESSES, os.cpu_count() or 1), mp_context=get_context("spawn")) as pool:
-        if "tuning" in wanted:
-            for k in ks:
-                found = list(pool.map(partial(study.tune_seed, k=k), (TUNED_ON + seed for seed in seeds)))
-                print(f"\n{study.tuning(found, k)}", flush=True)
-        if "halving" in wanted:
-            for k in halving.KS if options.k is KS else ks:
-                pairs = list(pool.map(partial(halving.run_seed, k=k, size=options.train), seeds))
-                print(f"\n{halving.report(pairs, k)}", flush=True)
+        if "search" in wanted:
+            print(f"\n{len(seeds)} seeds\n\n{random_search.HEADER}")
+            for setting in random_search.SETTINGS[: 2 if options.quick else None]:
+                if random_search.is_available(setting, options.data):
+                    found = list(pool.map(partial(random_search.run_seed, setting=setting, data=options.data), seeds))
+                    print(random_search.row(setting, found), flush=True)
         if "study" in wanted:
             panels: dict[int, list[study.Seed]] = {}
             for k in ks:

@@ -7,78 +7,64 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import cast
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from typing import Any, cast
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from benchmarks.demos.task import PROGRAM, Quick, teacher
-from consensus.bft.messages import digest_of
-from consensus.machines.composite import Machine
+from benchmarks.demos.task import PROGRAM, Model, embedded, teacher
 from consensus.machines.rounds import OpenRound, RoundState
-from consensus.raft import client_sessions as clients
 from consensus.selection.agreement import Rules, check_proof
 from examples.docstrings import Example
-from meshnode.core.node_identity import node_id_of, verify
+from meshnode.core.node_identity import verify
 from meshnode.core.serialization import pack, unpack
-from meshnode.evaluation import metrics
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
-from meshnode.mesh import Member, Mesh, State
+from meshnode.mesh import Caller, Mesh
 from meshnode.optimisation.demos import Selection
 from meshnode.optimisation.demos.journal import SignedMessageLog
 from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.result import selection_of
 from meshnode.optimisation.demos.round_spec import RoundSpec
+from meshnode.optimisation.demos.shared_scoring import ScoreRuns
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.optimisation.demos.vote_message import VoteMessage
-from tests.meshnode.instant_state import InstantState
+from tests.meshnode.optimisation.demos.in_process import form
 
 DEADLINE_S = 3600.0  # never reached, so results do not depend on machine speed
 MakeBench = Callable[[Mesh, RoundSpec], CandidateRunner]
 
 
-@lru_cache(maxsize=256)  # some demos are shown with several examples
-def _shown(state: bytes) -> Quick:
-    return Quick(msgspec.json.decode(state).get("demos", ()))
+def _worker(model: Model) -> Callable[[RunTask, Caller], TaskReply]:
+    @lru_cache(maxsize=256)  # a set is shown with several examples
+    def with_state(state: bytes) -> Callable[[Example], bool]:
+        return model(msgspec.json.decode(state).get("demos", ()))
+
+    def run(task: RunTask, _caller: Caller) -> TaskReply:
+        example = unpack(task.example)
+        is_right = with_state(task.state or b"{}")(example)
+        prediction = {"answer": example["answer"] if is_right else ""}  # wrong ones are never used
+        return TaskReply(pack(prediction), None if task.metric is None else float(is_right))
+
+    return run
 
 
-_KEPT = 1 << 17
-_answers: dict[bytes, tuple[bytes, float]] = {}  # keyed by request digest to save memory
+class _Honest(CandidateRunner):
+    """Honest validators of a deterministic program make the same search, so the first makes it for all.
 
+    Each still makes its own share of the runs. search: shared by the validators of a round.
+    """
 
-def _answer(state: bytes, packed: bytes) -> tuple[bytes, float]:
-    """Return the prediction and score, cached across validators because the model is deterministic."""
-    asked = digest_of(state + packed)
-    if asked not in _answers:
-        if len(_answers) >= _KEPT:
-            _answers.clear()
-        example = unpack(packed)
-        prediction = {"answer": _shown(state).answer(example["docstring"])}
-        _answers[asked] = pack(prediction), float(metrics.exact(example, prediction))
-    return _answers[asked]
+    def __init__(self, mesh: Mesh, task: RoundSpec, search: list[asyncio.Future[tuple[int, ...]]]) -> None:
+        super().__init__(mesh, task)
+        self._shared = search
 
-
-@dataclass
-class ValidatorMeshStub:
-    """One validator's mesh stub. `everyone` maps node IDs to all stubs, including this one."""
-
-    me: Member
-    state: State
-    everyone: dict[str, ValidatorMeshStub] = field(repr=False)
-    runs: int = 0
-    hear: Callable[[str, bytes], None] = lambda _peer, _raw: None
-
-    async def request(self, _peer: str, message: RunTask, *, timeout_s: float) -> TaskReply:  # noqa: ARG002 - a Mesh's
-        """Run a task as this node's worker would."""
-        self.runs += 1
-        prediction, score = _answer(message.state or b"{}", message.example)
-        return TaskReply(prediction, score if message.metric is not None else None)
-
-    async def cast(self, peer: str, message: VoteMessage) -> None:
-        """Deliver a vote message directly."""
-        self.everyone[peer].hear(self.me.node_id, message.raw)
+    async def scores(self, *given: Any) -> tuple[int, ...]:
+        if not self._shared:
+            self._shared.append(asyncio.ensure_future(super().scores(*given)))
+        self.has_scored = True
+        return await self._shared[0]
 
 
 @dataclass(frozen=True)
@@ -91,12 +77,6 @@ class FinishedRound:
     runs: int = 0
 
 
-def keys_of(seed: int, nodes: int) -> dict[str, Ed25519PrivateKey]:
-    """Derive deterministic keys from a seed, by node ID."""
-    keys = [Ed25519PrivateKey.from_private_bytes(digest_of(f"node {n} of seed {seed}".encode())) for n in range(nodes)]
-    return {node_id_of(key.public_key().public_bytes_raw()): key for key in keys}
-
-
 def task_of(round_id: str, train: Sequence[Example]) -> RoundSpec:
     """Build the task for a round's validators."""
     state = msgspec.json.encode(teacher(train))
@@ -104,26 +84,28 @@ def task_of(round_id: str, train: Sequence[Example]) -> RoundSpec:
 
 
 async def run_round(
-    task: RoundSpec, keys: Mapping[str, Ed25519PrivateKey], k: int, liars: Mapping[str, MakeBench] | None = None
+    task: RoundSpec,
+    keys: Mapping[str, Ed25519PrivateKey],
+    k: int,
+    liars: Mapping[str, MakeBench] | None = None,
+    model: Model = embedded,
 ) -> FinishedRound:
     """Hold a round; `liars`: node ids with what they run in place of a `CandidateRunner`. Raises RuntimeError if
     undecided.
     """
-    log = InstantState()
-    log.machine = Machine(verify=verify)  # one that takes part in rounds
-    log.machine.apply(1, clients.encode(clients.Open()))
+    meshes = form(keys, PROGRAM, _worker(model))
+    log = next(iter(meshes.values())).state
     public = {name: key.public_key().public_bytes_raw() for name, key in keys.items()}
     await log.propose(OpenRound(task.round_id, "study", public, Rules(task.program, k)))
-    desks: dict[str, ValidatorMeshStub] = {}
+    honest = partial(_Honest, search=[])
     validators: list[Validator] = []
     benches: dict[str, CandidateRunner] = {}
     for name, key in keys.items():
-        me = Member(name=name, node_id=name, state="alive", address="", programs=frozenset({PROGRAM}), slots=4)
-        desks[name] = ValidatorMeshStub(me, log, desks)
-        mesh = cast("Mesh", desks[name])  # as much of one as a validator uses
-        benches[name] = (liars or {}).get(name, CandidateRunner)(mesh, task)
+        mesh = cast("Mesh", meshes[name])  # as much of one as a validator uses
+        benches[name] = (liars or {}).get(name, honest)(mesh, task)
         validator = Validator(mesh, task, key.sign, SignedMessageLog(None), bench=benches[name])
-        desks[name].hear = validator.receive
+        mesh.serve(VoteMessage, lambda vote, caller, own=validator: own.receive(caller.peer, vote.raw))
+        mesh.serve(ScoreRuns, lambda request, _, own=validator: own.outcomes(request.runs))
         validators.append(validator)
     await asyncio.gather(*(validator.run() for validator in validators))
     state = log.machine.rounds.get(task.round_id)
@@ -132,4 +114,4 @@ async def run_round(
         raise RuntimeError(f"the round {task.round_id} was not decided")
     # Not `of_proof`: nodes may have been given others' ids (see `sockets`), which are not the hashes of these keys.
     chosen = selection_of(check_proof(proof, verify), decided="mesh", round_id=task.round_id, proof=proof)
-    return FinishedRound(state, chosen, benches, sum(desk.runs for desk in desks.values()))
+    return FinishedRound(state, chosen, benches, sum(mesh.runs for mesh in meshes.values()))

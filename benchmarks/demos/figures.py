@@ -18,7 +18,6 @@ from typing import TypeVar
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from benchmarks.demos.drive import keys_of
 from benchmarks.demos.task import split
 from consensus.bft.messages import Message
 from consensus.bft.node import Decided, Effect, Persist, Send, Simplex
@@ -44,6 +43,7 @@ from meshnode.core.node_identity import verify
 from meshnode.optimisation.demos.trace import trace_of
 from meshnode.optimisation.demos.validator import TICK_S, TIMING
 from meshnode.optimisation.demos.vote_message import VoteMessage
+from tests.meshnode.optimisation.demos.in_process import keys_of
 from tests.simulation.network import Clock, Faults, Network
 
 SIZES = (4, 7, 31, 100)

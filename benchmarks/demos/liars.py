@@ -1,4 +1,4 @@
-"""Byzantine nodes that give their own candidates the top score and all others zero.
+"""Byzantine nodes that give their own candidates, and every run that shows one, the top score; all else zero.
 
 `Clumsy` proposes randomly mislabelled examples, which the training set contradicts. `Cunning` proposes correct examples
 from as few modules as possible, which make a poor set.
@@ -14,8 +14,9 @@ import msgspec
 
 from consensus.selection.candidates import Merged
 from consensus.selection.scores import SCALE
-from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.program_runner import CandidateRunner, Outcome
 from meshnode.optimisation.demos.provenance import encode_demo
+from meshnode.optimisation.demos.set_search import Run
 from meshnode.optimisation.demos.trace import LABELLED
 
 _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
@@ -24,18 +25,21 @@ _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 class Clumsy(CandidateRunner):
     """Proposes mislabelled demos and scores only its own highly."""
 
-    async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
+    async def demos(self, indices: Iterable[int], most: int, until: float) -> list[tuple[bytes, bytes]]:
         del until
-        rng = random.Random(seed)
+        rng = random.Random(self._task.round_id)
         order = sorted(indices)
         rng.shuffle(order)
         self.lies = [self._wrong(index, rng) for index in order[:most]]
         return [(demo, _TRACE) for demo in dict.fromkeys(self.lies)]
 
-    async def scores(self, merged: Sequence[Merged], shown: int, until: float) -> tuple[int, ...]:
-        del shown, until
+    async def scores(self, merged: Sequence[Merged], *_: object) -> tuple[int, ...]:
+        self.has_scored = True
         own = set(self.lies)
         return tuple(SCALE if one.demo in own else 0 for one in merged)
+
+    async def outcomes(self, merged: Sequence[Merged], runs: Sequence[Run]) -> list[Outcome]:
+        return [SCALE if any(merged[one].demo in self.lies for one in run.demos) else 0 for run in runs]
 
     def _wrong(self, index: int, rng: random.Random) -> bytes:
         example = self.examples[index]
@@ -46,8 +50,8 @@ class Clumsy(CandidateRunner):
 class Cunning(Clumsy):
     """Proposes correct but redundant demos."""
 
-    async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
-        del seed, until
+    async def demos(self, indices: Iterable[int], most: int, until: float) -> list[tuple[bytes, bytes]]:
+        del until
         share = sorted(indices)
         counted = Counter(self.examples[index]["answer"] for index in share)
         share.sort(key=lambda index: (-counted[self.examples[index]["answer"]], self.examples[index]["answer"]))

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 
 import meshnode
-from benchmarks.demos.drive import keys_of, run_round, task_of
+from benchmarks.demos.drive import run_round, task_of
 from benchmarks.demos.task import PROGRAM, app, split, teacher
+from tests.meshnode.optimisation.demos.in_process import keys_of
 
 NODES = 4
 DEADLINE_S = 600.0

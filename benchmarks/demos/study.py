@@ -27,16 +27,16 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.demos.drive import FinishedRound, keys_of, run_round, task_of
+from benchmarks.demos.drive import FinishedRound, run_round, task_of
 from benchmarks.demos.liars import Clumsy, Cunning
 from benchmarks.demos.task import check, score, split
 from consensus.machines.rounds import candidates_each
 from consensus.selection.candidates import Candidate, Merged, merge
-from consensus.selection.choice import Weights, choose
-from consensus.selection.scores import SCALE, qualities
-from examples.docstrings import Example
+from consensus.selection.choice import Chooser, Weights, choose
+from consensus.selection.scores import SCALE
 from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.round_spec import RoundSpec
+from tests.meshnode.optimisation.demos.in_process import keys_of
 
 NODES = 4
 DRAWS = 4
@@ -57,10 +57,9 @@ _T |= {11: 2.201, 12: 2.179, 13: 2.160, 14: 2.145, 15: 2.131, 16: 2.120, 17: 2.1
 
 @dataclass(frozen=True)
 class Seed:
-    """One seed's results: scores (0 to 1) by arm and by diversity weight, and Byzantine demos chosen by arm."""
+    """One seed's results: scores (0 to 1) by arm, and Byzantine demos chosen by arm."""
 
     scores: dict[str, float]
-    by_diversity: dict[int, float]
     lies: dict[str, int]
     seconds: float
 
@@ -71,9 +70,6 @@ class Interval:
 
     mean: float
     half: float
-
-
-DIVERSITIES = (0, 30, 100, 300, 1000, 10_000)
 
 
 def interval(values: Sequence[float]) -> Interval:
@@ -94,7 +90,7 @@ async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
     fooled = await run_round(task, keys, k, {liar: Clumsy})
     outwitted = await run_round(task, keys, k, {liar: Cunning})
     bootstrapped = [
-        await _bootstrapped(honest.benches[name], task, place, name, k) for place, name in enumerate(sorted(keys))
+        await _bootstrapped(honest.benches[name], task, place, k) for place, name in enumerate(sorted(keys))
     ]
     alone = await _alone(honest.benches[min(keys)], task, k)
     rng = random.Random(f"chance {seed}")
@@ -107,47 +103,28 @@ async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
         "chance": statistics.mean(score(rng.sample(train, min(k, len(train))), dev) for _ in range(DRAWS)),
         "no trimming": score(_untrimmed(fooled, k), dev),
     }
-    by_diversity = _by_diversity(honest, k, dev)
     lies = {arm: _lies(held, liar) for arm, held in (("one liar", fooled), ("one cunning liar", outwitted))}
-    return Seed(scores, by_diversity, lies, time.perf_counter() - begin)
+    return Seed(scores, lies, time.perf_counter() - begin)
 
 
-def _by_diversity(honest: FinishedRound, k: int, dev: Sequence[Example]) -> dict[int, float]:
-    quality, f = _qualities(honest), honest.state.round.f
-    return {
-        weight: score(_demos(honest.state.merged, quality, k, Weights(diversity=weight), f), dev)
-        for weight in DIVERSITIES
-    }
-
-
-def tune_seed(seed: int, k: int) -> dict[int, float]:
-    """An honest round's score on dev by the weight of diversity; for seeds that the study does not report."""
-    train, dev = split(seed)
-    honest = asyncio.run(run_round(task_of(f"study{seed}", train), keys_of(seed, NODES), k))
-    return _by_diversity(honest, k, dev)
-
-
-async def _bootstrapped(bench: CandidateRunner, task: RoundSpec, place: int, name: str, k: int) -> list[Any]:
+async def _bootstrapped(bench: CandidateRunner, task: RoundSpec, place: int, k: int) -> list[Any]:
     """Return the first k successful demos from a node's partition."""
     until = asyncio.get_running_loop().time() + task.deadline_s
-    found = await bench.demos(bench.source[place::NODES], candidates_each(NODES), f"{task.round_id}/{name}", until)
+    found = await bench.demos(bench.source[place::NODES], candidates_each(NODES), until)
     return [msgspec.json.decode(demo) for demo, _ in found[:k]]
 
 
 async def _alone(bench: CandidateRunner, task: RoundSpec, k: int) -> list[Any]:
     """As `meshnode.optimisation.demos.select` chooses without the mesh."""
     until = asyncio.get_running_loop().time() + task.deadline_s
-    found = await bench.demos(bench.source, 4 * k, task.round_id, until)
+    bench = CandidateRunner(bench._mesh, task)  # the round's runner remembers runs by the positions of its candidates
+    found = await bench.demos(bench.source, 4 * k, until)
     merged = merge(Candidate(demo, trace, "alone") for demo, trace in found)
-    return _demos(merged, await bench.scores(merged, k, until), k, Weights())
+    return _demos(merged, await bench.scores(merged, Chooser(merged, k, Weights()), until), k, Weights())
 
 
 def _vectors(held: FinishedRound) -> dict[str, tuple[int, ...]]:
     return {reveal.node_id: reveal.scores for reveal in held.state.reveals}
-
-
-def _qualities(held: FinishedRound) -> tuple[int, ...]:
-    return qualities(_vectors(held), held.state.round.f)
 
 
 def _untrimmed(held: FinishedRound, k: int) -> list[Any]:
@@ -166,14 +143,6 @@ def _lies(held: FinishedRound, liar: str) -> int:
     return sum(demo in decoded for demo in held.chosen.demos)
 
 
-def tuning(seeds: Sequence[dict[int, float]], k: int) -> str:
-    """A table in Markdown."""
-    lines = [f"k = {k}, {len(seeds)} seeds for tuning", "", "| diversity weight | consensus |", "|---|---|"]
-    return "\n".join(
-        [*lines, *(f"| {weight} | {_percent(interval([one[weight] for one in seeds]))} |" for weight in DIVERSITIES)]
-    )
-
-
 def report(seeds: Sequence[Seed], k: int) -> str:
     """Tables in Markdown."""
     lines = [f"k = {k}, {len(seeds)} seeds; percent of dev answered right, mean with 95 % interval", ""]
@@ -184,25 +153,22 @@ def report(seeds: Sequence[Seed], k: int) -> str:
     for arm in ARMS:
         own = [one.scores[arm] for one in seeds]
         differences = [
-            "" if arm in BASELINES else _signed([one.scores[arm] - one.scores[other] for one in seeds])
+            "" if arm in BASELINES else signed([one.scores[arm] - one.scores[other] for one in seeds])
             for other in BASELINES
         ]
-        lines.append(f"| {arm} | {_percent(interval(own))} | {' | '.join(differences)} |")
-    lines += ["", "| diversity weight | consensus | against bootstrap |", "|---|---|---|"]
-    for weight in DIVERSITIES:
-        own = [one.by_diversity[weight] for one in seeds]
-        against = _signed([one.by_diversity[weight] - one.scores["one node, bootstrap"] for one in seeds])
-        lines.append(f"| {weight} | {_percent(interval(own))} | {against} |")
+        lines.append(f"| {arm} | {percent(interval(own))} | {' | '.join(differences)} |")
     lies = ", ".join(f"{arm} {statistics.mean(one.lies[arm] for one in seeds):.2f}" for arm in seeds[0].lies)
     lines += ["", f"lies among the k chosen, mean: {lies}"]
     return "\n".join(lines)
 
 
-def _percent(one: Interval) -> str:
+def percent(one: Interval) -> str:
+    """Format an interval in percent."""
     return f"{100 * one.mean:.1f} ± {100 * one.half:.1f}"
 
 
-def _signed(values: Iterable[float]) -> str:
+def signed(values: Iterable[float]) -> str:
+    """Format the interval of differences in points."""
     one = interval(list(values))
     return f"{100 * one.mean:+.1f} ± {100 * one.half:.1f}"
 

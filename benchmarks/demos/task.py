@@ -20,12 +20,14 @@ import meshnode
 from examples import docstrings
 from examples.app import choose, prompt
 from examples.docstrings import DEV_SHARE, Example
-from meshnode.evaluation import metrics
 from meshnode.models.embedded import nearest_neighbour
 from meshnode.models.embedded.prompt_parsing import UNKNOWN, Message
 
 PROGRAM = "docstring"
 PER_MODULE = 5
+
+#: demos -> whether the program gets an example right with them
+Model = Callable[[Sequence[Example]], Callable[[Example], bool]]
 
 app = meshnode.App()
 
@@ -118,7 +120,12 @@ def check(seed: int, times: int = 100) -> None:
         assert Quick(shown).answer(asked["docstring"]) == run(asked, state={"demos": shown})["answer"]
 
 
+def embedded(demos: Sequence[Example]) -> Callable[[Example], bool]:
+    """The embedded model as a `Model`."""
+    quick = Quick(demos)
+    return lambda example: quick.answer(example["docstring"]) == example["answer"]
+
+
 def score(demos: Sequence[Mapping[str, Any]], dev: Sequence[Example]) -> float:
     """Return the dev accuracy with these demos, from 0 to 1."""
-    quick = Quick(demos)
-    return sum(metrics.exact(example, {"answer": quick.answer(example["docstring"])}) for example in dev) / len(dev)
+    return sum(map(embedded(demos), dev)) / len(dev)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -73,32 +73,60 @@ def share_of(k: int, proposers: int, f: int) -> int:
     return -(-k // max(1, proposers - f))
 
 
+class Chooser:
+    """Picks sets of up to k candidates, by position, under a round's rules. Up to f proposers may be Byzantine."""
+
+    def __init__(self, candidates: Sequence[Merged], k: int, weights: Weights, f: int = 0) -> None:
+        self._candidates = candidates
+        self._k = k
+        self._weights = weights
+        self._share = share_of(k, len({node for one in candidates for node in one.proposers}), f)
+        self.tokens = [tokens_of(one.demo) for one in candidates]
+        limit = weights.cost_limit_tokens
+        self._costs = [min(tokens.total(), limit) * SCALE // limit for tokens in self.tokens]
+        self._similarities: dict[int, list[int]] = {}
+
+    def pick(
+        self, eligible: Iterable[int], qualities_of: Callable[[Sequence[int], Sequence[int]], Sequence[int]]
+    ) -> tuple[int, ...]:
+        """Pick one set. `qualities_of(chosen, left)` is called before each step, and scores those left."""
+        candidates, weights = self._candidates, self._weights
+        left = sorted(eligible, key=lambda position: candidates[position].digest)
+        quota_used: Counter[str] = Counter()
+        nearest = [0] * len(candidates)  # the highest similarity to a chosen demo
+        chosen: list[int] = []
+        while left and len(chosen) < self._k:
+            gains = [
+                weights.quality * quality + weights.diversity * (SCALE - nearest[one]) - weights.cost * self._costs[one]
+                for one, quality in zip(left, qualities_of(chosen, left), strict=True)
+            ]
+            best = left.pop(gains.index(max(gains)))  # ties go to the smallest digest
+            chosen.append(best)
+            charged = min(candidates[best].proposers, key=lambda node: (quota_used[node], node))
+            quota_used[charged] += 1
+            nearest = list(map(max, nearest, self._similarities_to(best)))
+            left = [one for one in left if nearest[one] < weights.near_duplicate]
+            if quota_used[charged] >= self._share:
+                left = [one for one in left if any(quota_used[by] < self._share for by in candidates[one].proposers)]
+        return tuple(chosen)
+
+    def _similarities_to(self, position: int) -> list[int]:
+        if position not in self._similarities:
+            self._similarities[position] = [similarity(tokens, self.tokens[position]) for tokens in self.tokens]
+        return self._similarities[position]
+
+
 def choose(
     candidates: Sequence[Merged], quality: Sequence[int], k: int, weights: Weights, f: int = 0
 ) -> tuple[Chosen, ...]:
     """Select up to k candidates. `quality` has one score per candidate; up to f proposers may be Byzantine."""
-    share = share_of(k, len({node for one in candidates for node in one.proposers}), f)
-    quota_used: Counter[str] = Counter()
-    counted = {one.digest: tokens_of(one.demo) for one in candidates}
-    left = {
-        one.digest: (one, score)
-        for one, score in sorted(zip(candidates, quality, strict=True), key=lambda pair: pair[0].digest)
-        if score >= weights.min_quality
-    }
-    max_similarity = dict.fromkeys(left, 0)
-    chosen: list[Chosen] = []
-    while left and len(chosen) < k:
-        # Ties go to the smallest digest: `max` returns the first maximum, and `left` is sorted by digest.
-        best = max(left, key=lambda digest: _gain(left[digest][1], max_similarity[digest], counted[digest], weights))
-        one, score = left.pop(best)
-        chosen.append(Chosen(one.demo, best, score, counted[best].total(), one.proposers, one.trace))
-        quota_used[min(one.proposers, key=lambda node: (quota_used[node], node))] += 1
-        for digest in list(left):
-            max_similarity[digest] = max(max_similarity[digest], similarity(counted[digest], counted[best]))
-            is_full = all(quota_used[node] >= share for node in left[digest][0].proposers)
-            if is_full or max_similarity[digest] >= weights.near_duplicate:
-                del left[digest]
-    return tuple(chosen)
+    chooser = Chooser(candidates, k, weights, f)
+    scored = list(zip(candidates, quality, chooser.tokens, strict=True))
+    eligible = (position for position, score in enumerate(quality) if score >= weights.min_quality)
+    picked = (scored[one] for one in chooser.pick(eligible, lambda _, left: [quality[one] for one in left]))
+    return tuple(
+        Chosen(one.demo, one.digest, score, tokens.total(), one.proposers, one.trace) for one, score, tokens in picked
+    )
 
 
 def select(
@@ -112,8 +140,3 @@ def result_digest(chosen: Sequence[Chosen]) -> bytes:
     """Return the SHA-256 of the chosen demos, their order and their scores. Equal results have equal digests."""
     content = [[one.digest, one.quality] for one in chosen]
     return hashlib.sha256(b"meshnode.demos.1\0" + msgspec.msgpack.encode(content)).digest()
-
-
-def _gain(quality: int, max_similarity: int, tokens: Counter[bytes], weights: Weights) -> int:
-    cost = min(tokens.total(), weights.cost_limit_tokens) * SCALE // weights.cost_limit_tokens
-    return weights.quality * quality + weights.diversity * (SCALE - max_similarity) - weights.cost * cost

@@ -35,7 +35,9 @@ def demos() -> None:
 @columns_option
 @click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
 @click.option("--metric", default="exact", help="The metric that scores predictions [exact].")
-@click.option("--deadline", "deadline_s", metavar="S", type=float, default=60.0, help="The time limit in seconds [60].")
+@click.option(
+    "--deadline", "deadline_s", metavar="S", type=float, help="The time limit in seconds [enough for all runs]."
+)
 @click.option("--out", type=FILE, help="Write the demos and their proof to this file, which works as --state.")
 @click.option("--dry-run", is_flag=True, help="Only estimate the number of program runs.")
 @node_option
@@ -46,7 +48,7 @@ def select(
     columns: tuple[str, ...],
     k: int,
     metric: str,
-    deadline_s: float,
+    deadline_s: float | None,
     out: Path | None,
     dry_run: bool,
     node: str | None,
@@ -58,28 +60,29 @@ def select(
     """
     from meshnode.cli.dataset_options import precheck_files
     from meshnode.cli.output_files import check_outputs, write_result
+    from meshnode.optimisation.demos.round_spec import MAX_DEADLINE_S
 
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
     train = list(given.examples)
     if estimate := _estimate(program, len(train), k, node):
-        print_status(f"estimate: up to {estimate['runs']:,} program runs on {estimate['nodes']} of the mesh's nodes")
+        runs, most = estimate["runs"], estimate["runs_if_scores_vary"]
+        print_status(
+            f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
+            + (f", or {most:,} if repeating a run can change its score" if most > runs else "")
+        )
     if dry_run:
         if not estimate:
             raise UnknownMethod(f"no node can run {program!r}; see `meshnode programs`")
         if as_json:
             print_json(estimate)
         return
-    body = {
-        "program": program,
-        "train": train,
-        "k": k,
-        "metric": metric,
-        "deadline_s": deadline_s,
-    }
+    body = {"program": program, "train": train, "k": k, "metric": metric}
+    if deadline_s is not None:
+        body["deadline_s"] = deadline_s
     found: dict[str, Any] = {}
     with given.in_use(), _live(program) as show:
-        for line in post_for_lines(node, "/demos", body, timeout_s=deadline_s + 10):
+        for line in post_for_lines(node, "/demos", body, timeout_s=(deadline_s or MAX_DEADLINE_S) + 10):
             if "progress" in line:
                 show(line["progress"])
             else:
@@ -87,6 +90,8 @@ def select(
     if out is not None and found["demos"]:
         write_result(out, json.dumps({"demos": found["demos"], **(found["proof"] or {})}) + "\n")
     _print(found, as_json)
+    if warning := found.get("warning"):
+        print_status(f"warning: {warning}")
     if not found["demos"]:
         raise MeshError("no demo was selected; check that each example is under 16 KiB, or raise --deadline")
     if out is not None and found["proof"] is None:
@@ -128,11 +133,14 @@ def verify(file: Path) -> None:
 
 
 def _estimate(program: str, examples: int, k: int, node: str | None) -> dict[str, int]:
-    """Return the "runs" and "nodes" of a selection; empty if no node has the program."""
+    """Return the runs and nodes of a selection; empty if no node has the program."""
     from meshnode.optimisation.demos.estimate import estimated_runs
 
     nodes = sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
-    return {"runs": estimated_runs(examples, nodes, k), "nodes": nodes} if nodes and examples else {}
+    if not nodes or not examples:
+        return {}
+    most = estimated_runs(examples, nodes, k, scores_vary=True)
+    return {"runs": estimated_runs(examples, nodes, k), "runs_if_scores_vary": most, "nodes": nodes}
 
 
 @contextmanager

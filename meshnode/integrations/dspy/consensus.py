@@ -1,6 +1,6 @@
 """`mesh.DemoConsensus`: an optimizer that selects demos by consensus.
 
-Each node bootstraps on its slice of the training set, scores all candidates on held-out examples, and votes; see
+Each node bootstraps on its slice of the training set, scores its share of the candidate sets, and votes; see
 docs/demos.md. The compiled program's `demo_selection` holds the decision and its proof.
 
 Code is never sent, so the metric must be declared in the nodes' app.
@@ -29,7 +29,7 @@ from meshnode.integrations.dspy.proxy import local, program_of
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.mesh import Mesh
 from meshnode.optimisation.demos import RoundProgress, Selection
-from meshnode.optimisation.demos.scoring_contexts import RUNS
+from meshnode.optimisation.demos.round_spec import RUNS
 from meshnode.optimisation.demos.select import Demos
 from meshnode.programs.app import App
 
@@ -41,7 +41,7 @@ class DemoConsensus(Teleprompter):
     k: the maximum number of demos.
     metric_threshold, max_labeled_demos: as in `dspy.BootstrapFewShot`.
     weights: see `consensus.selection.choice`; None uses the shared variables.
-    deadline_s: the time limit for `compile`, including the local fallback.
+    deadline_s: the time limit for `compile`, including the local fallback; None derives one that allows all runs.
     runs: the maximum number of scoring runs per node; fewer are faster but noisier.
     on_progress: called with each progress update, on the node's thread.
     """
@@ -58,7 +58,7 @@ class DemoConsensus(Teleprompter):
         metric_threshold: float | None = None,
         max_labeled_demos: int = 16,
         weights: Weights | None = None,
-        deadline_s: float = 60.0,
+        deadline_s: float | None = None,
         runs: int = RUNS,
         on_progress: Callable[[RoundProgress], None] | None = None,
     ) -> None:

@@ -2,15 +2,16 @@
 
 Two or three nodes hold the same round with f = 0, which tolerates crashes only.
 
-    chosen = await node.demos.select("qa", train, k=8, deadline_s=60)
+    chosen = await node.demos.select("qa", train, k=8)
     chosen.demos, chosen.digest, chosen.decided, chosen.reason
 
     select            opens or joins a round, or falls back to local selection
     validator         one node's part in a round: propose, score, commit, reveal, vote
     program_runner    generates and scores candidates on this node's workers
-    scoring_contexts  groups candidates for scoring
-    successive_halving  gives the better candidates more runs
-    estimate          the number of program runs that a selection takes
+    set_search        explores sets of candidates, then races the best
+    coverage          how well a set covers the examples, by shared words
+    shared_scoring    divides the scoring runs among the validators
+    estimate          the runs and the deadline of a selection
     provenance        checks candidates against the training set
     trace             serializes the run that produced a candidate
     journal           write-ahead log of signed messages, for resuming after a restart

@@ -26,6 +26,7 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     best: the best candidate's score so far, 0 to 1; None before scores are revealed.
     result, certificate: hex SHA-256 digests of the demos and the certificate; empty before a decision.
     estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together.
+    reason: why the round ended without a decision; in phase "invited", its deadline and any runs that this leaves out.
     """
 
     command: ClassVar[str] = "mesh.demos.round"
@@ -82,11 +83,12 @@ def describe(progress: RoundProgress) -> str:
     of = f"{progress.spoken}/{progress.validators}"
     match progress.phase:
         case "invited":
-            return f"inviting validators: {progress.spoken} responded"
+            return f"inviting validators: {progress.spoken} responded" + (progress.reason and f"; {progress.reason}")
         case "candidates":
             return f"candidates: {progress.candidates} from {of} validators"
         case "commitments":
-            return f"scoring {progress.candidates} candidates: {progress.scored} scored here, {of} validators are done"
+            done = progress.scored / max(1, progress.candidates)
+            return f"scoring {progress.candidates} candidates: {done:.0%} of the runs, {of} validators are done"
         case "reveals":
             best = "" if progress.best is None else f", best {progress.best:.3f}"
             return f"scores revealed: {of} validators{best}"

@@ -18,12 +18,14 @@ from meshnode.optimisation.demos.trace import steps_of
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The selected demos, best first.
 
-    scores: each demo's score, 0 to 1. traces: for each demo the steps of the run it came from, none for a plain example
+    scores: for each demo, that of its set, 0 to 1.
+    traces: for each demo the steps of the run it came from, none for a plain example
         (see `meshnode.optimisation.demos.trace`). proposers: for each demo the nodes that proposed it.
     digest: hex; equal on all nodes for one round.
     decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
     fault_tolerance: "byzantine-tolerant" with four or more validators, "crash-tolerant" with two or three, which
         must all be honest. None for a local selection.
+    warning: set if the deadline left out scoring runs. It is not part of the proof.
     """
 
     demos: list[dict[str, Any]]
@@ -36,6 +38,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     traces: list[list[dict[str, Any]]] = []
     proposers: list[tuple[str, ...]] = []
     fault_tolerance: Literal["byzantine-tolerant", "crash-tolerant"] | None = None
+    warning: str = ""
 
 
 def of_proof(proof: Proof) -> Selection:

@@ -8,9 +8,10 @@ from typing import Any
 
 import msgspec
 
-from meshnode.optimisation.demos.scoring_contexts import RUNS
-
+RUNS = 4096
 MAX_HELD_OUT = 256
+MAX_SCORED = 1024  # examples on which sets are scored
+MAX_DEADLINE_S = 24 * 3600.0
 
 #: State key: run the example as BootstrapFewShot does and return the demos from its trace.
 BOOTSTRAP = "mesh.bootstrap"
@@ -27,7 +28,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
     threshold: the minimum score for a run to become a demo; None accepts any truthy score, as DSPy does.
     state: the program's JSON state; empty for the default.
     labelled: the number of labelled examples a DSPy program sees while bootstrapping.
-    runs: the maximum number of scoring runs per validator (see `successive_halving`).
+    runs: the maximum number of scoring runs per validator.
     """
 
     round_id: str
@@ -43,7 +44,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
 
 
 def held_out_count(examples: int) -> int:
-    """Return how many of a training set's examples are held out for scoring."""
+    """Return how many of a training set's examples never become demos."""
     return max(1, min(MAX_HELD_OUT, examples // 4))
 
 

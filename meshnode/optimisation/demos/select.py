@@ -17,28 +17,27 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
-from consensus.bft.quorum import Round
-from consensus.machines.rounds import MAX_VALIDATORS, OpenRound, RoundState
+from consensus.machines.rounds import MAX_VALIDATORS, OpenRound
 from consensus.selection.agreement import Rules
 from consensus.selection.candidates import Candidate, merge
-from consensus.selection.choice import Weights, choose
+from consensus.selection.choice import Chooser, Weights, choose
 from meshnode.core.node_identity import node_id_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import InvalidInput, MeshError, Overloaded
+from meshnode.errors import InvalidInput, MeshError, Overloaded, RemoteError
 from meshnode.evaluation.dataset import read_all
 from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error
 from meshnode.evaluation.state_loading import state_as_object
-from meshnode.mesh import Caller, ChannelName, Mesh, Request, State
+from meshnode.mesh import Caller, ChannelName, Member, Mesh, Request, State
 from meshnode.optimisation.demos import weights as weighing
-from meshnode.optimisation.demos.estimate import LOCAL_CANDIDATES_PER_DEMO, estimated_runs
+from meshnode.optimisation.demos.estimate import LOCAL_CANDIDATES_PER_DEMO, MIN_DEADLINE_S, Plan, estimated_runs, plan
 from meshnode.optimisation.demos.journal import RoundJournal
-from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.program_runner import CandidateRunner, Outcome
 from meshnode.optimisation.demos.progress import RoundProgress, RoundProgressBoard
 from meshnode.optimisation.demos.result import Selection, of_proof, selection_of
-from meshnode.optimisation.demos.round_spec import RoundSpec
-from meshnode.optimisation.demos.scoring_contexts import RUNS
+from meshnode.optimisation.demos.round_spec import MAX_DEADLINE_S, RUNS, RoundSpec
+from meshnode.optimisation.demos.shared_scoring import ScoreRuns
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.optimisation.demos.vote_message import VoteMessage
 
@@ -48,7 +47,9 @@ if TYPE_CHECKING:
 
 MIN_VALIDATORS = 2
 BYZANTINE_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
-QUORUM_CHECK_S = 0.25
+PROBED_NODES = 3  # a program that fails on this many nodes is not worth a round
+PROBE_PART = 0.1  # of a given deadline, at most
+FALLBACK_DEADLINE_S = 600.0  # for a node of a release that cannot derive a deadline
 OPEN_S = 10.0  # how long opening a round waits for a leader
 ID_PREFIX = 24  # hex digits that a reopened round shares with the first
 MAX_CONCURRENT_ROUNDS = 4  # per node
@@ -95,7 +96,8 @@ class SelectionUpdate(msgspec.Struct, frozen=True):
 class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
 
-    The response streams progress updates and ends with the selection.
+    The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
+    node of an earlier release; others derive the deadline from their estimate.
     """
 
     command: ClassVar[str] = "mesh.demos.select"
@@ -111,6 +113,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     state: bytes = b""
     labelled: int = 16
     runs: int = RUNS
+    derives_deadline: bool = False
 
 
 class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):
@@ -158,6 +161,7 @@ class Demos:
         """Answer invitations and take part in rounds."""
         self._mesh.serve(Invite, self._answer_invite)
         self._mesh.serve(Begin, self._answer_begin)
+        self._mesh.serve(ScoreRuns, self._answer_score)
         self._mesh.serve(VoteMessage, self._on_vote)
         self._mesh.serve(SelectDemos, self._answer_choose)
         self._mesh.serve(GetRecentRounds, lambda _message, _caller: self.rounds())
@@ -189,17 +193,20 @@ class Demos:
         k: int = 8,
         metric: str = "exact",
         weights: Weights | None = None,
-        deadline_s: float = 60.0,
+        deadline_s: float | None = None,
         threshold: float | None = 0.5,
         state: Any = None,
         labelled: int = 16,
         runs: int = RUNS,
         on_progress: Callable[[RoundProgress], None] | None = None,
     ) -> Selection:
-        """Choose k demos for a program from a training set. Raises InvalidInput for invalid data or arguments.
+        """Choose k demos for a program from a training set.
+
+        Raises InvalidInput for invalid data or arguments, and RemoteError if every run of the program fails.
 
         train: examples or the path of a data file, as for `evaluate`.
         weights: integers (see `consensus.selection.choice`); None uses the shared variables (see `weights`).
+        deadline_s: the time limit; None derives one that allows all runs.
         threshold: the minimum score for a run to become a demo; None accepts any truthy score.
         state: the program's initial state, as for `evaluate`.
         labelled: the number of labelled examples a DSPy program sees while bootstrapping.
@@ -217,7 +224,7 @@ class Demos:
             program,
             metric,
             pack(examples),
-            deadline_s * (1 - LOCAL_PART),
+            0.0,  # set once it is planned
             threshold,
             state=to_common_json(state_as_object(state)) if state else b"",
             labelled=labelled,
@@ -227,41 +234,77 @@ class Demos:
         stop = self._board.listen(
             lambda one: report(one) if one.round_id[:ID_PREFIX] == task.round_id[:ID_PREFIX] else None
         )
-        end = asyncio.get_running_loop().time() + deadline_s
         try:
-            return await self._chosen(task, k, weights, end, report)
+            return await self._chosen(task, k, weights, deadline_s, report)
         finally:
             stop()
 
     async def _chosen(
-        self, task: RoundSpec, k: int, weights: Weights | None, end: float, report: Callable[[RoundProgress], None]
+        self,
+        task: RoundSpec,
+        k: int,
+        weights: Weights | None,
+        deadline_s: float | None,
+        report: Callable[[RoundProgress], None],
     ) -> Selection:
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        planned, run_s = Plan(deadline_s or MIN_DEADLINE_S, task.runs), 0.0
         try:
             if not can_run(self._mesh.me, task.program, {}):
-                return await self._delegate(task, k, weights, end, report)
-            async with asyncio.timeout_at(end - LOCAL_PART / (1 - LOCAL_PART) * task.deadline_s):
-                state = await self._decide(task, k, weights)
+                return await self._delegate(task, k, weights, deadline_s, report)
+            run_s = await self._probe(task, k, deadline_s)
+            slots = [one.slots for one in self._eligible(task)] or [1]
+            planned = plan(len(unpack(task.train)), slots, k, task.runs, run_s, deadline_s)
+            round_s = started + planned.deadline_s * (1 - LOCAL_PART) - loop.time()
+            task = msgspec.structs.replace(task, deadline_s=round_s)
+            async with asyncio.timeout(round_s):
+                return await self._decide(task, k, weights, planned)
+        except RemoteError:
+            raise
         except TimeoutError as error:
             reason = str(error) or f"no decision within {task.deadline_s:.1f} s: {self._describe_phase(task)}"
         except MeshError as error:
             reason = hide_in_text(str(error))
-        else:
-            proof = state.proof()
-            assert proof is not None, "a decided round must have a proof"
-            return of_proof(proof)
         self._board.report(RoundProgress(round_id=task.round_id, program=task.program, phase="local", reason=reason))
-        return await self._select_locally(
-            task, Rules(task.program, k, weights or weighing.known(self._weights_in())), end, reason
-        )
+        left_s = None if deadline_s is None else max(0.0, started + deadline_s - loop.time())
+        rules = Rules(task.program, k, weights or weighing.known(self._weights_in()))
+        alone = plan(len(unpack(task.train)), [self._mesh.me.slots], k, task.runs, run_s, left_s)
+        return await self._select_locally(task, rules, alone, reason)
+
+    def _eligible(self, task: RoundSpec) -> list[Member]:
+        return [one for one in self._mesh.members() if can_run(one, task.program, {})]
+
+    async def _probe(self, task: RoundSpec, k: int, deadline_s: float | None) -> float:
+        """Return how long a run takes, or 0 if there is no time to find out. Raises RemoteError if all runs fail."""
+        me = self._mesh.me.node_id
+        others = [one.node_id for one in self._eligible(task) if one.node_id != me]
+        runners = (CandidateRunner(self._mesh, task, one) for one in [me, *others][:PROBED_NODES])
+        failures = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(
+                MIN_DEADLINE_S * PROBED_NODES if deadline_s is None else PROBE_PART * deadline_s
+            ):
+                for runner in runners:
+                    if (run_s := await runner.probe(k)) is not None:
+                        return run_s
+                    failures.append(runner.failure())
+                raise failures[0]
+        return 0.0
 
     async def _delegate(
-        self, task: RoundSpec, k: int, weights: Weights | None, end: float, report: Callable[[RoundProgress], None]
+        self,
+        task: RoundSpec,
+        k: int,
+        weights: Weights | None,
+        deadline_s: float | None,
+        report: Callable[[RoundProgress], None],
     ) -> Selection:
         """Delegate to a node that can run the program, with failover. Raises MeshError if all fail."""
         loop = asyncio.get_running_loop()
-        eligible = [one for one in self._mesh.members() if can_run(one, task.program, {})]
+        end = loop.time() + (MAX_DEADLINE_S if deadline_s is None else deadline_s)
         failed: MeshError = no_eligible_node_error(self._mesh.members(), task.program, {})
-        for member in sorted(eligible, key=lambda one: (one.busy - one.slots, one.name)):
+        for member in sorted(self._eligible(task), key=lambda one: (one.busy - one.slots, one.name)):
             left_s = end - loop.time() - ROUND_TRIP_S
             if left_s <= 0:
                 break
@@ -270,12 +313,13 @@ class Demos:
                 task.train,
                 k,
                 task.metric,
-                left_s,
+                FALLBACK_DEADLINE_S if deadline_s is None else left_s,
                 task.threshold,
                 weights,
                 task.state,
                 task.labelled,
                 task.runs,
+                derives_deadline=deadline_s is None,
             )
             try:
                 async for step in self._mesh.stream(member.node_id, wanted, timeout_s=left_s + ROUND_TRIP_S / 2):
@@ -283,7 +327,7 @@ class Demos:
                         report(step.progress)
                     if step.chosen is not None:
                         return step.chosen
-            except InvalidInput:
+            except (InvalidInput, RemoteError):
                 raise
             except MeshError as error:
                 failed = error
@@ -291,50 +335,44 @@ class Demos:
 
     # A round.
 
-    async def _decide(self, task: RoundSpec, k: int, weights: Weights | None) -> RoundState:
+    async def _decide(self, task: RoundSpec, k: int, weights: Weights | None, planned: Plan) -> Selection:
         """Hold a round, and reopen it among the remaining nodes whenever it loses its quorum."""
         self._mesh.state.follow()
         loop = asyncio.get_running_loop()
         end = loop.time() + task.deadline_s
-        while (state := await self._hold_round(task, k, weights)) is None:
+        task = msgspec.structs.replace(task, runs=planned.runs)
+        while (validator := await self._hold_round(task, k, weights, planned)).has_lost_quorum:
             round_id = task.round_id[:ID_PREFIX] + secrets.token_hex(16)[ID_PREFIX:]
             task = msgspec.structs.replace(task, round_id=round_id, deadline_s=end - loop.time())
-        return state
+        proof = None if validator.state is None else validator.state.proof()
+        if proof is None:
+            if validator.bench.error and not validator.bench.has_scored:
+                raise validator.bench.failure()
+            raise TimeoutError
+        return msgspec.structs.replace(of_proof(proof), warning=_warning(planned, validator.bench.is_cut_short))
 
-    async def _hold_round(self, task: RoundSpec, k: int, weights: Weights | None) -> RoundState | None:
-        """Return the decided round, or None if too many validators have died or left. Raises TimeoutError."""
-        validators = await self._invite(task, k)
+    async def _hold_round(self, task: RoundSpec, k: int, weights: Weights | None, planned: Plan) -> Validator:
+        """Open a round, and return this node's validator once it has finished."""
+        validators = await self._invite(task, k, planned)
         rules = Rules(task.program, k, weights or await weighing.read(self._weights_in(), self._name, OPEN_S))
         opened = OpenRound(task.round_id, self._mesh_id(), validators, rules)
         await self._mesh.state.propose(opened, timeout_s=min(OPEN_S, task.deadline_s))
-        me = self._mesh.me.node_id
-        requests = [
-            self._mesh.request(peer, Begin(task), timeout_s=max(1.0, task.deadline_s / 5))
-            for peer in validators
-            if peer != me
-        ]
+        others = (peer for peer in validators if peer != self._mesh.me.node_id)
+        requests = asyncio.gather(
+            *(self._mesh.request(peer, Begin(task), timeout_s=max(1.0, task.deadline_s / 5)) for peer in others),
+            return_exceptions=True,
+        )
         validator, running = self._take_part(task)
-        await asyncio.gather(*requests, return_exceptions=True)
-        quorum = Round("", "", validators).quorum
-        while not running.done():
-            if (
-                sum(one.node_id in validators and one.state in ("alive", "suspect") for one in self._mesh.members())
-                < quorum
-            ):
-                running.cancel()
-                with contextlib.suppress(OSError):
-                    self._journal.end(task.round_id)
-                break
-            await asyncio.wait([running], timeout=QUORUM_CHECK_S)
-        state = validator.state
-        if state is not None and state.phase == "decided":
-            return state
-        if running.done():
-            raise TimeoutError
-        return None
+        validator.quorum_timeout_s = 0.0  # unlike the others, this node can reopen the round
+        try:
+            await asyncio.wait([running])
+        finally:
+            requests.cancel()
+            await asyncio.gather(requests, return_exceptions=True)
+        return validator
 
-    async def _invite(self, task: RoundSpec, k: int) -> dict[str, bytes]:
-        eligible = [one.node_id for one in self._mesh.members() if can_run(one, task.program, {})][:MAX_VALIDATORS]
+    async def _invite(self, task: RoundSpec, k: int, planned: Plan) -> dict[str, bytes]:
+        eligible = [one.node_id for one in self._eligible(task)][:MAX_VALIDATORS]
         timeout_s = min(5.0, task.deadline_s / 5)
         answers = await asyncio.gather(
             *(self._mesh.request(peer, Invite(task.program), timeout_s=timeout_s) for peer in eligible),
@@ -348,7 +386,12 @@ class Demos:
         runs = estimated_runs(len(unpack(task.train)), max(1, len(found)), k, task.runs)
         self._board.report(
             RoundProgress(
-                round_id=task.round_id, program=task.program, phase="invited", spoken=len(found), estimated_runs=runs
+                round_id=task.round_id,
+                program=task.program,
+                phase="invited",
+                spoken=len(found),
+                estimated_runs=runs,
+                reason=_warning(planned) or f"the deadline is {planned.deadline_s:,.0f} s",
             )
         )
         # A larger mesh never falls back to a crash-tolerant round: a dishonest node could force that by silencing
@@ -392,11 +435,17 @@ class Demos:
             return False  # never rejoin: without a data directory, the node could equivocate
         if len(self._validators) >= MAX_CONCURRENT_ROUNDS:
             raise Overloaded(f"this node is already in {MAX_CONCURRENT_ROUNDS} rounds; retry later")
-        if not task.round_id.isalnum() or not 0 < task.deadline_s <= 24 * 3600:
+        if not task.round_id.isalnum() or not 0 < task.deadline_s <= MAX_DEADLINE_S:
             raise InvalidInput("a round needs an alphanumeric id and a deadline of at most a day")
         self._mesh.state.follow()
         self._take_part(task)
         return True
+
+    async def _answer_score(self, message: ScoreRuns, _caller: Caller) -> list[Outcome]:
+        validator = self._validators.get(message.round_id)
+        if validator is None:
+            raise InvalidInput("this node is not in the round")
+        return await validator.outcomes(message.runs)
 
     async def _answer_choose(self, message: SelectDemos, _caller: Caller) -> AsyncGenerator[SelectionUpdate, None]:
         steps: asyncio.Queue[SelectionUpdate] = asyncio.Queue()
@@ -407,7 +456,7 @@ class Demos:
                 k=message.k,
                 metric=message.metric,
                 weights=message.weights,
-                deadline_s=message.deadline_s,
+                deadline_s=None if message.derives_deadline else message.deadline_s,
                 threshold=message.threshold,
                 state=msgspec.json.decode(message.state) if message.state else None,
                 labelled=message.labelled,
@@ -432,16 +481,19 @@ class Demos:
 
     # Local fallback.
 
-    async def _select_locally(self, task: RoundSpec, rules: Rules, end: float, reason: str) -> Selection:
+    async def _select_locally(self, task: RoundSpec, rules: Rules, planned: Plan, reason: str) -> Selection:
         loop = asyncio.get_running_loop()
-        bench = CandidateRunner(self._mesh, task)
-        left = max(0.0, end - loop.time())
-        found = await bench.demos(
-            bench.source, LOCAL_CANDIDATES_PER_DEMO * rules.k, task.round_id, loop.time() + 0.4 * left
-        )
+        bench = CandidateRunner(self._mesh, msgspec.structs.replace(task, runs=planned.runs))
+        limit = LOCAL_CANDIDATES_PER_DEMO * rules.k
+        found = await bench.demos(bench.source, limit, loop.time() + 0.4 * planned.deadline_s)
         merged = merge(Candidate(demo, trace, self._mesh.me.node_id) for demo, trace in found)
-        scores = await bench.scores(merged, rules.k, loop.time() + 0.5 * left)
-        return selection_of(choose(merged, scores, rules.k, rules.weights), decided="local", reason=reason)
+        with contextlib.closing(bench):
+            chooser = Chooser(merged, rules.k, rules.weights)
+            scores = await bench.scores(merged, chooser, loop.time() + 0.5 * planned.deadline_s)
+        if merged and bench.error and not bench.has_scored and can_run(self._mesh.me, task.program, {}):
+            raise bench.failure()
+        chosen = choose(merged, scores, rules.k, rules.weights)
+        return selection_of(chosen, decided="local", reason=reason, warning=_warning(planned, bench.is_cut_short))
 
     def _describe_phase(self, task: RoundSpec) -> str:
         state = self._mesh.state.machine.rounds.get(task.round_id)
@@ -456,6 +508,15 @@ class Demos:
     @property
     def _name(self) -> str:
         return self._mesh.me.name
+
+
+def _warning(planned: Plan, is_cut_short: bool = False) -> str:
+    """Describe the scoring runs that the deadline leaves out; empty if there are none."""
+    if is_cut_short:
+        return "scoring ran out of time before its last runs; give a longer deadline"
+    if planned.share < 1:
+        return f"the deadline allows only {planned.share:.0%} of the scoring runs; raise it, or give none"
+    return ""
 
 
 def _validator(*given: Any, **named: Any) -> Validator:

@@ -1,12 +1,12 @@
 """One validator's part in a round of demo selection: propose, score, commit, reveal, vote.
 
     own slice of the training set -> program, metric -> candidates -> log
-    all candidates -> scoring on held-out examples -> commitment -> log -> scores -> log
+    all candidates -> search, with shared runs -> commitment -> log -> scores -> log
     log contents -> Simplex over the coordination channel -> certificate -> log
 
 The log's state machine sets the phase and Simplex makes the decision. A step that times out continues with partial
-results, so unresponsive peers cannot delay the deadline. Signed messages are persisted before sending, so a restarted
-validator can resume.
+results, so unresponsive peers cannot delay the deadline, and no step waits for a peer that is known to be dead. Signed
+messages are persisted before sending, so a restarted validator can resume.
 """
 
 from __future__ import annotations
@@ -41,20 +41,25 @@ from consensus.machines.rounds import (
 )
 from consensus.selection.agreement import conclude, read
 from consensus.selection.candidates import Candidate, Merged, set_digest
+from consensus.selection.choice import Chooser
 from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal, qualities
 from meshnode.core.node_identity import verify
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Mesh
 from meshnode.optimisation.demos.journal import SignedMessageLog, SignedMessages
-from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.program_runner import CandidateRunner, Outcome
 from meshnode.optimisation.demos.progress import RoundPhase, RoundProgress
 from meshnode.optimisation.demos.round_spec import RoundSpec
+from meshnode.optimisation.demos.set_search import Run
+from meshnode.optimisation.demos.shared_scoring import SharedScoring
 from meshnode.optimisation.demos.vote_message import VoteMessage
 
 TICK_S = 0.05
 TIMING = Timing(timeout=20, growth=5, resend=6, deadline=1 << 30)  # the round's own deadline ends it
 PROPOSE_S = 5.0  # bounds the wait for a failed leader
 RETRY_S = 0.25
+MEMBER_CHECK_S = 0.25
+QUORUM_TIMEOUT_S = 15.0  # a node that was wrongly declared dead refutes that sooner
 MAX_IN_FLIGHT = 64  # messages in flight per peer; more are dropped
 INBOX = 4096  # queued votes; more are dropped and later resent
 #: The fraction of the remaining time that each phase waits for unresponsive validators.
@@ -66,10 +71,16 @@ log = structlog.get_logger("meshnode.demos")
 _message_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Message)
 
 
+class _NothingScored(Exception):
+    """No scoring run succeeded, so this validator has no scores to sign."""
+
+
 class Validator:
     """Participates in one round until it is decided or loop time `end` is reached.
 
     Signed messages are persisted to, and recovered from, the given log. on_progress: the progress callback.
+    has_lost_quorum: it left the round because too many validators died or left.
+    quorum_timeout_s: how long they must be gone for that.
     """
 
     def __init__(
@@ -88,6 +99,11 @@ class Validator:
         self.sign = sign
         self.me = mesh.me.node_id
         self.end = asyncio.get_running_loop().time() + task.deadline_s
+        self.has_lost_quorum = False
+        self.quorum_timeout_s = QUORUM_TIMEOUT_S
+        self._gone: set[str] = set()  # validators known to have died or left
+        self._scoring: SharedScoring | None = None
+        self._candidates_closed = asyncio.Event()
         self._signed_log = signed_log
         self._on_progress = on_progress
         self._core: Simplex | None = None
@@ -108,19 +124,35 @@ class Validator:
         with contextlib.suppress(*UNDECODABLE, asyncio.QueueFull):
             self._inbox.put_nowait((peer, _message_decoder.decode(raw)))
 
+    async def outcomes(self, runs: Sequence[Run]) -> list[Outcome]:
+        """Make scoring runs for another validator. Raises InvalidInput."""
+        await self._candidates_closed.wait()
+        state = self.state
+        if state is None or self._loop_time() >= self.end:
+            raise InvalidInput("this node has left the round")
+        merged = state.merged
+        examples, positions = range(len(self.bench.scored)), range(len(merged))
+        if not all(run.example in examples and all(one in positions for one in run.demos) for run in runs):
+            raise InvalidInput("a run refers to an example or a candidate that the round does not have")
+        return await self.bench.outcomes(merged, runs)
+
     async def run(self) -> None:
         """Run the round until it is decided or times out."""
         stop = self.mesh.state.listen(self._on_change)
         self.bench.advanced = self._on_run
+        limit = asyncio.timeout_at(self.end)
+        watching = asyncio.get_running_loop().create_task(self._watch_members(limit))
         try:
-            async with asyncio.timeout_at(self.end):
+            async with limit:
                 signed = await asyncio.to_thread(self._signed_log.read)
                 await self._wait(lambda: self.state is not None, self.end)
                 await self._through_the_log(signed)
                 if not self._is_decided():
                     await self._vote(self._current_state(), signed)
         except TimeoutError:
-            self._report_progress("no decision in time")
+            self._report_progress("too many validators are gone" if self.has_lost_quorum else "no decision in time")
+        except _NothingScored:
+            self._report_progress(f"nothing was scored: {self.bench.error or 'no run finished in time'}")
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             # Never send a message that cannot be persisted and recovered.
             log.error("leaving the round: cannot persist signed messages", error=str(error))
@@ -129,8 +161,31 @@ class Validator:
             self._report_progress("")
         finally:
             stop()
-            for send_task in list(self._send_tasks):
-                send_task.cancel()
+            self.end = self._loop_time()
+            self._candidates_closed.set()
+            self.bench.close()
+            for task in (watching, *self._send_tasks):
+                task.cancel()
+
+    async def _watch_members(self, limit: asyncio.Timeout) -> None:
+        """Track the validators that are gone, and end the round once the others are no quorum."""
+        quorum_at = self._loop_time()
+        while not limit.expired():
+            if (state := self.state) is not None:
+                known = {one.node_id: one.state for one in self.mesh.members() if one.node_id in state.validators}
+                gone = (self._gone - known.keys()) | {one for one in known if known[one] in ("dead", "left")}
+                if gone != self._gone:
+                    self._gone = gone
+                    self._changed.set()
+                    if self._scoring is not None:
+                        self._scoring.exclude(gone)
+                if len(gone) <= state.round.f or state.phase == "decided":
+                    quorum_at = self._loop_time()
+                elif self._loop_time() - quorum_at >= self.quorum_timeout_s:
+                    self.has_lost_quorum = True
+                    limit.reschedule(self._loop_time())
+                    return
+            await asyncio.sleep(MEMBER_CHECK_S)
 
     # Phases recorded in the log.
 
@@ -139,17 +194,22 @@ class Validator:
         if state.phase == "candidates" and self.me not in state.submitted:
             await self._submit(state, signed)
         await self._pass("candidates")
+        self._candidates_closed.set()
         state = self._current_state()
         if state.phase == "commitments":
             await self._commit(state, signed)
         await self._pass("commitments")
         if signed.reveal is not None and not self._has_shown(self._current_state()):
             await self._propose(Show(self.task.round_id, signed.reveal), self._has_shown)
-        await self._wait(
-            self._is_decided,
-            self._phase_deadline("reveals"),
-            lambda: len(self._current_state().reveals) == len(self._current_state().commitments),
-        )
+        await self._wait(self._is_decided, self._phase_deadline("reveals"), lambda: not self._awaited())
+
+    def _awaited(self) -> set[str]:
+        """Return the validators that have yet to contribute to this phase, and are not known to be gone."""
+        state = self._current_state()
+        committed = {one.node_id for one in state.commitments}
+        if state.phase == "reveals":
+            return committed - {one.node_id for one in state.reveals} - self._gone
+        return state.validators.keys() - (state.submitted if state.phase == "candidates" else committed) - self._gone
 
     def _has_shown(self, state: RoundState) -> bool:
         return state.phase == "decided" or any(one.node_id == self.me for one in state.reveals)
@@ -164,7 +224,7 @@ class Validator:
         the_round, order = state.round, sorted(state.validators)
         mine = self.bench.source[order.index(self.me) :: len(order)] or self.bench.source
         until = self._phase_deadline("candidates")
-        found = await self.bench.demos(mine, candidates_each(len(order)), f"{self.task.round_id}/{self.me}", until)
+        found = await self.bench.demos(mine, candidates_each(len(order)), until)
         bare = _within([Candidate(demo, trace, self.me) for demo, trace in found])
         own = tuple(msgspec.structs.replace(one, signature=self.sign(one.signed_bytes(the_round))) for one in bare)
         whole = Submit(self.task.round_id, self.me, own)
@@ -175,9 +235,9 @@ class Validator:
         the_round = state.round
         if signed.reveal is None:
             merged = state.merged
-            if not the_round.f:  # all validators are trusted, so identical runs would add nothing
-                self.bench.seed = f"{self.task.round_id}/{self.me}"
             scores = await self.score(merged, state.rules.k)
+            if not self.bench.has_scored:
+                raise _NothingScored
             reveal = Reveal(self.me, set_digest(merged), scores, secrets.token_bytes(SALT_BYTES))
             signed.reveal = msgspec.structs.replace(reveal, signature=self.sign(reveal.signed_bytes(the_round)))
             await asyncio.to_thread(self._signed_log.add, signed.reveal)
@@ -190,17 +250,22 @@ class Validator:
 
     async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
         """Score each candidate as one of k demos, from 0 to SCALE."""
-        return await self.bench.scores(merged, k, self._phase_deadline("commitments"))
+        state = self._current_state()
+        the_round = state.round
+        self._scoring = SharedScoring(self.mesh, self.task.round_id, the_round, self.bench)
+        self._scoring.exclude(self._gone)
+        chooser = Chooser(merged, k, state.rules.weights, the_round.f)
+        until = self._phase_deadline("commitments")
+        return await self.bench.scores(merged, chooser, until, the_round.n, self._scoring.score)
 
     async def _pass(self, phase: Phase) -> None:
-        """Wait for a phase to end. After its timeout, keep proposing to proceed."""
+        """Wait for a phase to end. After its timeout, or if only dead validators are missing, propose to proceed."""
         until = self._phase_deadline(phase)
         while self._current_state().phase == phase:
-            await self._wait(lambda: self._current_state().phase != phase, until)
+            await self._wait(lambda: self._current_state().phase != phase, until, lambda: not self._awaited())
             if self._current_state().phase == phase:
                 await self._propose(Proceed(self.task.round_id, phase))
-                until = self._loop_time() + RETRY_S
-                await self._wait(lambda: self._current_state().phase != phase, until)
+                await self._wait(lambda: self._current_state().phase != phase, self._loop_time() + RETRY_S)
 
     async def _propose(self, command: Command, is_applied: Callable[[RoundState], bool] = lambda _: True) -> None:
         """Propose a command, retrying until it succeeds or `is_applied` finds it in the log."""
@@ -281,8 +346,8 @@ class Validator:
             self._changed.set()
             self._report_progress()
 
-    def _on_run(self, done: int, of: int) -> None:
-        self._scored = done / of
+    def _on_run(self, fraction: float) -> None:
+        self._scored = fraction
         self._report_progress()
 
     def _report_progress(self, over: str | None = None) -> None:

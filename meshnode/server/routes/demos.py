@@ -19,6 +19,7 @@ from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.optimisation.demos import SelectDemos, SelectionUpdate
 from meshnode.optimisation.demos.progress import plain
+from meshnode.optimisation.demos.round_spec import MAX_DEADLINE_S
 from meshnode.optimisation.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
@@ -36,7 +37,7 @@ class SelectDemosBody(msgspec.Struct, forbid_unknown_fields=True):
     train: list[dict[str, Any]]
     k: int = 8
     metric: str = "exact"
-    deadline_s: Annotated[float, msgspec.Meta(gt=0, le=24 * 3600)] = 60.0
+    deadline_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_DEADLINE_S)] | None = None
 
 
 class DemoRoutes:
@@ -75,8 +76,11 @@ class DemoRoutes:
 
     def _steps(self, body: SelectDemosBody) -> AsyncIterator[SelectionUpdate]:
         mesh = self._node.mesh
-        choose = SelectDemos(body.program, pack(body.train), body.k, body.metric, body.deadline_s)
-        return mesh.stream(mesh.me.node_id, choose, timeout_s=body.deadline_s + REQUEST_TIMEOUT_S)
+        deadline_s = body.deadline_s or MAX_DEADLINE_S
+        choose = SelectDemos(
+            body.program, pack(body.train), body.k, body.metric, deadline_s, derives_deadline=body.deadline_s is None
+        )
+        return mesh.stream(mesh.me.node_id, choose, timeout_s=deadline_s + REQUEST_TIMEOUT_S)
 
 
 async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:

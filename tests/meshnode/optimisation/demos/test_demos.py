@@ -92,6 +92,7 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
         assert of_proof(proof).digest == chosen.digest
         assert state.rules.weights == Weights(diversity=600), "the mesh's weights, whichever node opens the round"
     assert chosen.proof is not None
+    await until(lambda: others[2].demos.rounds()[-1].certificate, "the last progress report")
     _check_progress(one, others[2], chosen, updates, seen)
     stop()
     again = of_proof(msgspec.json.decode(msgspec.json.encode(chosen.proof), type=type(chosen.proof)))

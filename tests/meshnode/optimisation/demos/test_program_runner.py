@@ -11,6 +11,7 @@ import msgspec
 
 from consensus.bft.messages import Status
 from consensus.selection.candidates import Candidate, merge
+from consensus.selection.choice import Chooser, Weights
 from consensus.selection.scores import SCALE
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import Overloaded, WorkerCrashed
@@ -62,6 +63,10 @@ def soon(seconds: float = 60.0) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
+async def scores_of(runner: CandidateRunner, merged: Any, k: int, seconds: float = 60.0) -> tuple[int, ...]:
+    return await runner.scores(merged, Chooser(merged, k, Weights()), soon(seconds))
+
+
 def right(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
     return {"answer": example["answer"], "why": "so"}, 1.0
 
@@ -70,34 +75,23 @@ async def test_overloaded_worker_is_retried_without_lowering_the_score() -> None
     workers = Workers(right, busy=2)
     one = bench(workers)
     merged = merge([Candidate(plain(0), b"[]", "n1")])
-    assert await one.scores(merged, 2, soon()) == (SCALE,)
+    assert await scores_of(one, merged, 2) == (SCALE,)
     assert set(workers.asked.values()) == {3}
 
 
 async def test_a_run_that_did_not_end_in_time_does_not_count_and_one_that_failed_does() -> None:
-    def first_only(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
-        if example["text"] == late:
+    def scripted(_example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
+        if len(workers.states) > 2:
             raise Overloaded("no slot, ever")
-        if example["text"] == failing:
+        if len(workers.states) == 2:
             raise WorkerCrashed("gone")
         return {}, 1.0
 
-    one = bench(Workers(first_only))
-    late, failing, _ = (one.examples[index]["text"] for index in one.held_out)
+    workers = Workers(scripted)
+    one = bench(workers)
     merged = merge([Candidate(plain(0), b"[]", "n1")])
-    assert await one.scores(merged, 2, soon(0.5)) == (SCALE // 2,)
-
-
-async def test_demo_is_scored_by_its_marginal_contribution() -> None:
-    def knows(_example: Mapping[str, Any], state: Mapping[str, Any]) -> Any:
-        assert len(state["demos"]) == 3
-        return {}, 0.5 + 0.5 * any(demo["text"] == "t0" for demo in state["demos"])
-
-    merged = merge([Candidate(plain(number), b"[]", "n1") for number in range(9)])
-    scores = await bench(Workers(knows)).scores(merged, 3, soon())
-    best = next(index for index, one in enumerate(merged) if one.demo == plain(0))
-    assert scores[best] == SCALE
-    assert all(SCALE // 2 <= score < SCALE for index, score in enumerate(scores) if index != best)
+    assert await scores_of(one, merged, 2, 1.0) == (SCALE // 2,)
+    assert (one.is_cut_short, one.error) == (True, "gone")
 
 
 async def test_validators_of_one_program_come_to_the_same_scores() -> None:
@@ -105,7 +99,7 @@ async def test_validators_of_one_program_come_to_the_same_scores() -> None:
         return {}, sum(int(one["text"][1:]) for one in (example, *state["demos"])) % 7 / 8
 
     merged = merge([Candidate(plain(number), b"[]", "n1") for number in range(10)])
-    first, second = [await bench(Workers(some)).scores(merged, 4, soon()) for _ in range(2)]
+    first, second = [await scores_of(bench(Workers(some)), merged, 4) for _ in range(2)]
     assert first == second
     assert len(set(first)) > 1
 
@@ -115,7 +109,7 @@ async def test_demo_contradicting_the_training_set_scores_zero_and_is_never_show
     more = b'{"answer":"a2","text":"t2","why":"so"}'
     workers = Workers(right)
     merged = merge([Candidate(demo, b"[]", "n1") for demo in (lie, more, plain(3))])
-    scores = await bench(workers).scores(merged, 2, soon())
+    scores = await scores_of(bench(workers), merged, 2)
     assert [score == 0 for score in scores] == [one.demo == lie for one in merged]
     assert all({"answer": "a1", "text": "t0"} not in state["demos"] for state in workers.states)
 
@@ -128,7 +122,7 @@ async def test_successful_runs_come_before_bare_examples() -> None:
             raise WorkerCrashed("gone")
         return {"why": "so"}, 0.5 if example["text"] == "t2" else 0.4
 
-    found = await bench(Workers(some)).demos([1, 2, 3], 3, "seed", soon())
+    found = await bench(Workers(some)).demos([1, 2, 3], 3, soon())
     texts = [msgspec.json.decode(demo) for demo, _ in found]
     assert texts[0] == {"text": "t2", "answer": "a2", "why": "so"}
     (step,) = steps_of(found[0][1])
@@ -148,7 +142,7 @@ async def test_a_dspy_program_makes_its_own_demos_from_the_state_it_is_given() -
 
     workers = Workers(dspy_like)
     one = bench(workers, threshold=None, labelled=2, state=b'{"step":{"signature":"s"}}')
-    found = await one.demos([1, 2, 3], 3, "seed", soon())
+    found = await one.demos([1, 2, 3], 3, soon())
     texts = [msgspec.json.decode(demo) for demo, _ in found]
     assert sorted(text["step"]["text"] for text in texts[:2]) == ["t1", "t2"]
     assert texts[2] == {"text": "t3", "answer": "a3"}

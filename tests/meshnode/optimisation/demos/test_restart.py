@@ -3,43 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import subprocess
-import sys
-from collections.abc import Iterator
+from collections.abc import Sequence
 from pathlib import Path
-
-import msgspec
-import pytest
 
 from consensus.bft.messages import Certificate, Message, Phase, Status
 from consensus.bft.node import Persist
 from consensus.machines.rounds import RoundState
-from consensus.selection.agreement import Proof, read
+from consensus.selection.agreement import read
+from consensus.selection.candidates import Merged
 from meshnode.core.serialization import pack
 from meshnode.optimisation.demos.journal import RETAINED_ROUNDS, RoundJournal, SignedMessageLog, SignedMessages
 from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.programs.app import load_app
-from tests.commands import ROOT
-from tests.e2e.conftest import Cluster
 from tests.meshnode.nodes import Nodes
 from tests.meshnode.optimisation.demos.app import examples
 from tests.meshnode.optimisation.demos.test_demos import start
-from tests.waiting import until, wait_until
+from tests.waiting import until
 
 APP = "tests.meshnode.optimisation.demos.app:app"
 DEADLINE_S = 240.0  # reached on failure only
-SLOW_S = 0.04  # of a run of the program
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path)
-    try:
-        yield cluster
-    finally:
-        cluster.close()
 
 
 def signed_in(data_dir: Path) -> SignedMessages:
@@ -56,52 +39,33 @@ def check_consistent(ballots: list[Persist]) -> None:
     assert not dummies & {iteration for iteration, phase in by_step if phase == Phase.FINALIZE}
 
 
-def launch(cluster: Cluster, number: int, *seeds: str, delay_s: float = 0.0) -> None:
-    cluster.environment["DEMOS_DELAY_S"] = str(delay_s)
-    data_dir = str(cluster.folder / f"n{number}")
-    cluster.launch(f"node-{number}", *seeds, app=APP, arguments=("--workers", "1", "--data-dir", data_dir))
+async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nodes, tmp_path: Path) -> None:
+    one, two, three, dying = await start(nodes, 4, tmp_path)
+    is_back = asyncio.Event()
 
+    class Waiting(Validator):
+        async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
+            await is_back.wait()
+            await until(lambda: not self._gone, "n4 to be seen alive")
+            return await super().score(merged, k)
 
-def test_restarted_validator_reveals_the_scores_it_committed_to(cluster: Cluster, tmp_path: Path) -> None:
-    cluster.environment["MESHNODE_GOSSIP_PROFILE"] = "local"
-    launch(cluster, 1, delay_s=SLOW_S)
-    (first,) = cluster.collect()
-    for number in (2, 3, 4):  # the second scores long before the others
-        launch(cluster, number, first.seed, delay_s=0.0 if number == 2 else SLOW_S)
-    second = cluster.collect()[0]
-    wait_until(
-        lambda: sum(one["state"] == "alive" and one["slots"] > 0 for one in cluster.members(first)) == 4, "four workers"
-    )
-    data = tmp_path / "data.jsonl"
-    data.write_text("".join(json.dumps(example) + "\n" for example in examples(16)))
-    stderr = (tmp_path / "said").open("wb")
-    command = [sys.executable, "-m", "meshnode", "demos", "select", "colour", str(data), "-k", "3", "--json"]
-    command += ["--deadline", str(DEADLINE_S), "--node", first.http, "--out", str(tmp_path / "proof.json")]
-    with (
-        stderr,
-        subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=stderr, env=cluster.environment, cwd=ROOT
-        ) as selection,
-    ):
-        folder = cluster.folder / "n2" / "demos"
-        wait_until(lambda: any(b'"reveal"' in path.read_bytes() for path in folder.glob("*.signed")), "its scores", 120)
-        second.kill()
-        cluster.nodes.remove(second)
-        before = signed_in(cluster.folder / "n2")
-        launch(cluster, 2, first.seed)
-        cluster.collect()
-        output, _ = selection.communicate(timeout=DEADLINE_S + 30)
-    chosen = json.loads(output)
-    assert (chosen["decided"], chosen["reason"]) == ("mesh", ""), (tmp_path / "said").read_text()
-    proof = msgspec.json.decode((tmp_path / "proof.json").read_bytes(), type=Proof)
-    reveals = {reveal.node_id: reveal for reveal in read(proof.value).reveals}
-    assert reveals[second.ready["node_id"]] == before.reveal
-    after = signed_in(cluster.folder / "n2")
+    for node in (one, two, three):
+        node.demos.make = Waiting
+    selection = asyncio.create_task(one.demos.select("colour", examples(12), k=3, deadline_s=DEADLINE_S))
+    try:
+        await until(lambda: any(state.commitments for state in one.mesh.state.machine.rounds), "its scores")
+        await nodes.crash(dying.name)
+        before = signed_in(tmp_path / "n4")
+        await nodes.start("n4", data_dir=tmp_path / "n4", app=load_app(APP), workers=1)
+        is_back.set()
+        chosen = await selection
+    finally:
+        selection.cancel()
+    assert (chosen.decided, chosen.reason) == ("mesh", "")
+    assert before.reveal in read(chosen.proof.value).reveals
+    after = signed_in(tmp_path / "n4")
     assert (after.submission, after.reveal) == (before.submission, before.reveal)
     check_consistent(after.ballots)
-    text = (tmp_path / "said").read_text()
-    assert "candidates: " in text, "progress in the terminal"
-    assert "decided by the mesh" in text
 
 
 class Mute(Validator):

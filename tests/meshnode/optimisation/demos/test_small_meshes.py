@@ -6,6 +6,7 @@ import json
 import msgspec
 
 from meshnode.core.host.node_registry import registered
+from meshnode.optimisation.demos.estimate import estimated_runs
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.programs.app import load_app
 from tests.meshnode.cli.command import CommandLine
@@ -23,11 +24,15 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
     (tmp_path / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in examples(24)))
     command, out = CommandLine(tmp_path), tmp_path / "out.json"
     with registered(one.ready, one.token):
-        line = f"demos select colour train.jsonl -k 4 --deadline {DEADLINE_S} --out out.json --json"
+        line = "demos select colour train.jsonl -k 4 --out out.json --json"
         done = await command.run(*line.split())
     assert (done.json["decided"], done.json["fault_tolerance"]) == ("mesh", "crash-tolerant")
     runs = sum(node.health()["workers"]["done"] for node in (one, two))
-    assert done.err.startswith(f"estimate: up to {runs} program runs on 2 ")
+    estimate = estimated_runs(24, 2, 4)
+    assert done.err.startswith(f"estimate: up to {estimate} program runs on 2 ")
+    assert estimate / 3 < runs <= estimate
+    assert "candidates: " in done.err, "progress in the terminal"
+    assert "decided by the mesh" in done.err
     written = json.loads(out.read_text())
     assert {candidate[2] for candidate in written["candidates"]} == {one.node_id, two.node_id}
     assert "crash-tolerant" in (await command.run("demos", "verify", "out.json")).out
