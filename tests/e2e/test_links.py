@@ -26,7 +26,7 @@ async def echo(args: object, context: object) -> object:
 
 @pytest.fixture
 async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
-    # Default behaviour, with a shorter idle timeout.
+    # Default behaviour, with a shorter idle timeout. The faster gossip profile would overload the shared event loop.
     monkeypatch.setattr("channels.zeromq.Timing", partial(Timing, idle_s=0.5, housekeeping_s=0.1))
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
@@ -39,7 +39,6 @@ async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
                 workers=0,
                 seeds=seeds,
                 voters=VOTERS,
-                gossip_profile="local",
                 leave_timeout_s=0.1,
                 join_timeout_s=TIMEOUT_S,
             )

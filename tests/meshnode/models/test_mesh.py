@@ -354,6 +354,11 @@ async def test_finished_requests_leak_no_objects() -> None:
             for node in nodes:
                 for call in (CALL, STREAMED) * times:
                     await (await node.models.ask(call)).read()
+            # A cancelled timer holds its request's context until asyncio purges the heap, which it does once most of
+            # its timers, and over 100, are cancelled.
+            for _ in range(1000):
+                asyncio.get_running_loop().call_later(3600, int).cancel()
+            await asyncio.sleep(0)
             gc.collect()
             return sum(str(type(one).__module__).startswith("meshnode.models") for one in gc.get_objects())
 
