@@ -36,6 +36,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
     accepts_apps: whether it runs code that members send; None for a release without jobs.
     default_cache: it holds a shard of the response cache without having been given a size.
+    races: its release can take over an optimisation that races its candidates.
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
     started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
@@ -63,6 +64,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     outbound_only: bool = False
     accepts_apps: bool | None = None
     default_cache: bool = False
+    races: bool = False
     retiring: bool = False
     started: int = 0
 

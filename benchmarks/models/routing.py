@@ -100,6 +100,8 @@ class Arm:
             base={"instructions": preamble},
             instructions=instructions,
             max_demos=0,
+            race=False,  # the peers replay every candidate on every example
+            test_share=0,
             budget=1 + candidates,
             distributed=True,
             seed=rng.randrange(1000),

@@ -64,12 +64,14 @@ def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json:
         print_json({"runs": [{"variant": label, **result} for label, result in results]})
         return
     further = list(dict.fromkeys(name for _, result in results for name in list(result.get("scores", ()))[1:]))
+    is_raced = any("dropped" in result for _, result in results)
     columns = ("#score", "95 % interval", *(f"#{name}" for name in further), "#USD", "#median s", "#p95 s")
     print_table(
-        ("variant", *columns, "#failed", "#truncated", "run"),
+        ("variant", *["examples"] * is_raced, *columns, "#failed", "#truncated", "run"),
         (
             (
                 label,
+                *[f"{result['examples']}{', dropped' * ('dropped' in result)}"] * is_raced,
                 f"{result['score']:.2f}",
                 format_interval(result),
                 *(f"{result['scores'][name]:.2f}" if name in result.get("scores", ()) else None for name in further),
@@ -82,6 +84,7 @@ def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json:
             for label, result in results
         ),
     )
-    best = sorted((result for _, result in results if "run" in result), key=lambda result: -result["score"])
+    best = [result for _, result in results if "run" in result]
+    best.sort(key=lambda result: (-result["examples"] * is_raced, -result["score"]))
     if len(best) > 1:
         print_status(f"to test the best against the next: meshnode runs diff {best[1]['run']} {best[0]['run']}")

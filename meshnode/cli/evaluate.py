@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from itertools import product
 from math import fsum
+from operator import itemgetter
 from pathlib import Path
 from statistics import fmean, stdev
 from textwrap import shorten
@@ -77,6 +78,7 @@ BUDGET_CHECK_S = 40.0  # a node builds the program for the check
     multiple=True,
     help="Send the program's chat requests to this mesh model. Repeat it to compare models.",
 )
+@click.option("--race", is_flag=True, help="With several models or states: drop those that trail, to save calls.")
 @click.option("--limit", metavar="N", type=click.IntRange(1), help="Use only the first N examples.")
 @click.option("--pin-variables", is_flag=True, help="Keep the shared variables as they are at the start.")
 @click.option(
@@ -117,6 +119,7 @@ def evaluate(
     columns: tuple[str, ...],
     states: tuple[Path, ...],
     models: tuple[str, ...],
+    race: bool,
     cache: bool | None,
     keep: bool | None,
     budget: float | None,
@@ -140,15 +143,19 @@ def evaluate(
     DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV, Excel or Parquet; - is standard input.
     """
     from meshnode.cli.dataset_options import precheck_files
+    from meshnode.cli.eval_race import run_race
     from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.cli.eval_run import run_evaluation
     from meshnode.cli.file_options import config_files
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.run_rows import print_warnings
-    from meshnode.cli.temporary_node import temporary_node_config
+    from meshnode.cli.temporary_node import gossip_of, temporary_node_config
 
     variants = variants_of(models, states, name)
     is_single = repeat == 1 and len(variants) == 1
+    if race and (len(variants) < 2 or repeat > 1 or detach):
+        what = "needs a repeated --model or --state, and cannot be combined with --repeat or --detach"
+        raise click.BadParameter(what, param_hint="--race")
     given = request_options(
         metrics[0] if len(metrics) == 1 else list(metrics),
         None,
@@ -180,6 +187,21 @@ def evaluate(
             submit_detached(
                 program, found.examples, submissions, notify=notify, node=node, config=config, as_json=as_json
             )
+        return
+    if race:
+        with found.in_use():
+            raced = run_race(
+                program,
+                found.examples,
+                variants,
+                given,
+                config or temporary_node_config(None, (gossip_of(node),), key_file),
+                keep,
+            )
+        print_variants(raced, as_json=as_json)
+        for label, result in raced:
+            print_warnings(result, f"{label}: ")
+        exit_by_score([max((one for _, one in raced if "dropped" not in one), key=itemgetter("score"))], fail_under)
         return
     labelled: list[tuple[str, dict[str, Any]]] = []
     again = found.examples if found.total is not None else None

@@ -9,6 +9,7 @@ from typing import Any
 from meshnode.cli.output import failure_pairs, print_json, print_pairs, print_status, print_table
 
 ROWS = 20  # rows in the trial table
+NO_GAIN = "none; no candidate beat the base"
 
 
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
@@ -29,10 +30,12 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         print_json(result)
         return
     print_trials(result["trials"])
+    dropped = sum("dropped" in one for one in result["trials"])
     print_pairs(
         {
+            **held_out_pairs(result.get("held_out"), result["best"]),
             "score": f"{result['score']:.2f} (trial {result['best']}; base {result['base_score']:.2f})",
-            "trials": len(result["trials"]),
+            "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
             "scored on": f"{result['examples']} examples",
             "demos from": f"{result['train']} examples",
             "program runs": result["evaluated"],
@@ -45,6 +48,24 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     )
 
 
+def held_out_pairs(held_out: dict[str, Any] | None, best: int) -> dict[str, object]:
+    """Return the held-out score and the improvement over the base, for `print_pairs`."""
+    from meshnode.cli.run_rows import format_interval
+
+    if held_out is None:
+        return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
+    details = [f"95 % interval {format_interval(held_out)}"] if held_out["interval"] else []
+    details.append(f"{held_out['examples']} test examples")
+    details += [f"{held_out['failed']} failed"] if held_out["failed"] else []
+    low, high = held_out["difference_interval"]
+    verdict = "established" if held_out["established"] else "worse than the base" if high < 0 else "not established"
+    difference = f"{held_out['difference']:+.2f} over the base's {held_out['base_score']:.2f}"
+    return {
+        "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
+        "improvement": f"{difference} (95 % interval {low:+.2f} to {high:+.2f}); {verdict}" if best else NO_GAIN,
+    }
+
+
 def write_state(state: dict[str, Any], out: Path | None) -> None:
     """Write a program's state to a file, if one is given."""
     from meshnode.cli.output_files import write_result
@@ -54,12 +75,14 @@ def write_state(state: dict[str, Any], out: Path | None) -> None:
 
 
 def print_trials(trials: list[dict[str, Any]]) -> None:
-    """Print the best trials as a table, best first."""
-    scored = sorted((one for one in trials if "collected" not in one), key=lambda one: (-one["score"], one["number"]))
+    """Print the best trials as a table, best first, and the dropped ones last."""
+    scored = [one for one in trials if "collected" not in one]
+    scored.sort(key=lambda one: ("dropped" in one, -one.get("examples", 0), -one["score"], one["number"]))
     rows = (
         (
             one["number"],
             f"{one['score']:.2f}",
+            f"{one['examples']}, dropped" if "dropped" in one else one.get("examples"),
             one["failed"] or "",
             one["demos"],
             " ".join(f"{name}={_short(str(value))}" for name, value in one.get("variables", {}).items()),
@@ -68,7 +91,7 @@ def print_trials(trials: list[dict[str, Any]]) -> None:
         )
         for one in scored[:ROWS]
     )
-    print_table(("#trial", "#score", "#failed", "#demos", "variables", "instructions", "from"), rows)
+    print_table(("#trial", "#score", "examples", "#failed", "#demos", "variables", "instructions", "from"), rows)
 
 
 def _short(text: str, width: int = 30) -> str:

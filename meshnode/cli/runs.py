@@ -14,7 +14,7 @@ import click
 from meshnode.cli import run_control
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget
-from meshnode.cli.optimize_report import print_trials
+from meshnode.cli.optimize_report import held_out_pairs, print_trials
 from meshnode.cli.options import json_option, runs_option
 from meshnode.cli.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
 from meshnode.cli.rescore import rescore
@@ -284,6 +284,7 @@ def _print(
             **({"pinned": "variables"} if PINNED in run.settings else {}),
             **{label: brief(text) for label, text in labelled(conditions or {}).items()},
             **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
+            **(held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}),
             **shown,
             **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }

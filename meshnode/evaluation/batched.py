@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
+from meshnode.core.serialization import pack
 from meshnode.evaluation.coordinator import Evaluation, Settings
+from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.journal import RunJournal, Written
 from meshnode.evaluation.results import EvaluationResult, Progress, Row
 from meshnode.evaluation.run_writer import OpenRun
@@ -22,6 +26,7 @@ class BatchedEvaluation:
     rows: the finished ones by index into `examples`, with predictions only if `settings.keep_results`.
     costs: their model cost in dollars, where it is known. evaluated: the program runs of the batches that have ended.
     running: the progress of the others. last: the result of the latest batch that has ended.
+    warnings: see `EvaluationResult`.
     on_change: called when any of these has changed.
     """
 
@@ -40,9 +45,11 @@ class BatchedEvaluation:
         self.evaluated = 0
         self.running: dict[int, Progress] = {}  # by the batch's first index
         self.last: EvaluationResult | None = None
+        self.warnings: set[str] = set()
         self.on_change: list[Callable[[], None]] = []
         self._mesh, self._program, self._settings = mesh, program, settings
         self._run, self._trial = run, trial
+        self._began, self._ended, self._retries = math.inf, 0.0, 0
         self._to_retry: dict[int, tuple[Row, bytes]] = {}  # stored failures, whose prediction may be reused
 
     async def load(self, *, is_final: bool = False) -> None:
@@ -62,9 +69,10 @@ class BatchedEvaluation:
 
     async def run(self, indexes: Sequence[int], lane: int | None = None) -> None:
         """Evaluate those of these examples that have no row yet. Raises as `evaluate` does."""
-        if not (missing := [index for index in indexes if index not in self.rows]):
+        if not (missing := sorted(index for index in indexes if index not in self.rows)):
             return
         rows: list[Row] = []
+        self._began = min(self._began, time.monotonic())
 
         def on_progress(progress: Progress) -> None:
             self.running[missing[0]] = progress
@@ -82,11 +90,35 @@ class BatchedEvaluation:
         try:
             await evaluation.run()
         finally:
-            self.last = evaluation.result()
+            self.last = result = evaluation.result()
             await self._add(rows)
-            self.evaluated += self.last.examples
+            self.evaluated += result.examples
+            self.warnings.update(result.warnings)
+            self._ended = time.monotonic()
+            self._retries += result.retries
             self.running.pop(missing[0], None)
             self._changed()
+
+    async def result(self) -> EvaluationResult:
+        """Summarize the finished rows, without running anything. Requires at least one."""
+        indexes = sorted(self.rows)
+        examples = [self.examples[index] for index in indexes]
+        stored = [
+            (replace(self.rows[index], index=position), digest_of(pack(dict(self.examples[index]))))
+            for position, index in enumerate(indexes)
+        ]
+        settings = replace(self._settings, retry_failed=False)
+        result = await Evaluation(self._mesh, self._program, examples, settings, run=_Unsaved(stored)).run()
+        return replace(
+            result,
+            results=[self.rows[index] for index in indexes] if settings.keep_results else [],
+            complete=len(indexes) == len(self.examples),
+            resumed=len(indexes) - self.evaluated,
+            seconds=max(0.0, self._ended - self._began),
+            retries=self._retries,
+            warnings=sorted(self.warnings),
+            run=None if self._run is None else self._run.run_id,
+        )
 
     def _compact(self, row: Row) -> Row:
         return row if self._settings.keep_results else replace(row, prediction=None)
@@ -111,9 +143,11 @@ class _Unsaved:
 
     run_id = ""
 
+    def __init__(self, rows: Sequence[tuple[Row, bytes]] = ()) -> None:
+        self._rows = rows
+
     async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
-        none: Sequence[tuple[Row, bytes]] = ()
-        for row in none:
+        for row in self._rows:
             yield row
 
     def add(self, row: Row, digest: bytes, written: Written) -> None:

@@ -16,11 +16,18 @@ from typing import Generic, NamedTuple
 from meshnode.errors import AppError, BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.racing import MIN_BATCH, K, Race
+from meshnode.evaluation.scheduler.eligible_nodes import can_run
+from meshnode.mesh import Mesh
 
 MIN_LANES, MAX_LANES = 4, 32
 ROWS_PER_SLOT = 2.5  # rows in flight or queued, so that a slot never waits for a batch to start
 AHEAD_PER_SLOT = 2.0  # rows that the race has not requested, so that one stuck example cannot run up the bill
 BATCHES_AHEAD = 16  # a large mesh is filled with this many batches
+
+
+def slots_for(mesh: Mesh, program: str, tags: Mapping[str, str]) -> int:
+    """Return the number of worker slots that can run a program."""
+    return sum(member.slots for member in mesh.members() if can_run(member, program, tags))
 
 
 class _Batch(NamedTuple, Generic[K]):

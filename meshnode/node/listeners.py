@@ -133,6 +133,7 @@ def record_of(
             diskless=config.data_dir is None,
             outbound_only=config.outbound_only,
             accepts_apps=config.accept_apps is not None,
+            races=True,
             default_cache=config.lm_cache is None and shard_bytes(config, has_programs=bool(programs)) > 0,
         ).add_to(_tags_of(config)),
         programs=programs,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Unpack
@@ -36,6 +36,7 @@ from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.store import default_url
 from meshnode.evaluation.store.runs import is_generated_id, runs_in_mesh
+from meshnode.evaluation.variant_race import RaceProgress, race_variants
 from meshnode.mesh import Member, MemberChange, Mesh
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
@@ -462,6 +463,25 @@ class Node:
             request = replace(request, on_progress=note)
             mesh = await self._mesh_for_run(program)
             return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
+
+    async def race(
+        self,
+        program: str,
+        examples: Examples,
+        variants: Mapping[str, Mapping[str, Any]],
+        *,
+        on_progress: Callable[[RaceProgress], None] | None = None,
+        **options: Any,
+    ) -> dict[str, EvaluationResult]:
+        """Evaluate several variants, dropping those that trail. Returns their results; a dropped one's is incomplete.
+
+        variants: the options of `evaluate` that differ, such as `model` or `state`, by label. options: the shared ones.
+        """
+        given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
+        requests = {label: evaluation_request(program, one) for label, one in given.items()}
+        with self._run_scope(f"race {program}"):
+            mesh, pins = await self._mesh_for_run(program), Pins(self.mesh, self.variables)
+            return await race_variants(mesh, program, examples, requests, pins, on_progress)
 
     async def optimize(
         self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]

@@ -16,6 +16,7 @@ from meshnode.evaluation.comparison import compare
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.intervals import MeanInterval
+from meshnode.evaluation.racing import shuffled
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.store.runs import Scored
 from meshnode.optimisation.results import HeldOut
@@ -40,13 +41,19 @@ def split_off(
             chosen.update(group)
     if len(chosen) < MIN_TEST:
         return list(pool), []
-    return [one for index, one in enumerate(pool) if index not in chosen], [pool[index] for index in sorted(chosen)]
+    rest = [one for index, one in enumerate(pool) if index not in chosen]
+    return rest, _shuffled([pool[index] for index in sorted(chosen)])
 
 
 def unseen(test: Iterable[Example], used: Iterable[Example]) -> list[Example]:
     """Return the test examples that are not among `used`."""
     known = set(map(_identity, used))
-    return [example for example in test if _identity(example) not in known]
+    return _shuffled([example for example in test if _identity(example) not in known])
+
+
+def _shuffled(test: Sequence[Example]) -> list[Example]:
+    """Reorder test examples, so that the first ones are a fair sample if the budget ends."""
+    return [test[index] for index in shuffled(len(test), 0)]
 
 
 def measure(test: Sequence[Example], base: Mapping[int, Row], best: Mapping[int, Row]) -> HeldOut | None:

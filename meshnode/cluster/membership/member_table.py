@@ -83,6 +83,7 @@ class MemberEntry:
             outbound_only=about.outbound_only,
             accepts_apps=about.accepts_apps,
             default_cache=about.default_cache,
+            races=about.races,
             retiring=about.retiring,
             started=record.started,
         )

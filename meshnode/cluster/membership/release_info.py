@@ -28,6 +28,7 @@ _TRAIT_LETTERS = {
     "outbound_only": "o",
     "default_cache": "c",
     "retiring": "r",
+    "races": "z",
 }
 _ACCEPT_LETTERS = {True: "x", False: "s"}
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
@@ -55,6 +56,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     accepts_apps: bool | None = None
     default_cache: bool = False
     retiring: bool = False
+    races: bool = False
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""

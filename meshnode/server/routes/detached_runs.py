@@ -100,10 +100,10 @@ class DetachedRunRoutes:
         if search is None:
             return await self._node.detached.evaluate(program, read_examples(body), **options)
         try:  # strings would be read as paths on this node
-            msgspec.convert(search.get("train"), list[dict[str, Any]] | None)
+            msgspec.convert([search.get("train"), search.get("test")], list[list[dict[str, Any]] | None])
             msgspec.convert(search.get("base"), dict[str, Any] | None)
         except msgspec.ValidationError:
-            raise InvalidInput("optimize: give train as a list of objects, and base as an object") from None
+            raise InvalidInput("optimize: give train and test as lists of objects, and base as an object") from None
         if misplaced := search.keys() & {"program", "examples", "state", "self"}:
             raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
         return await self._node.detached.optimize(program, read_examples(body), **search | options)

@@ -8,6 +8,7 @@ import pytest
 import meshnode as package
 import meshnode.runs
 from meshnode.cli import run_control
+from meshnode.cli.eval_variants import print_variants
 from meshnode.cli.evaluate import evaluate
 from meshnode.cli.optimize import optimize
 from meshnode.cli.rescore import rescore
@@ -55,6 +56,28 @@ async def test_each_state_gets_a_run_and_overrides_the_promoted_one(node, tmp_pa
         assert (explicit.run_id, explicit.state) == (compared[0]["run"], {"instructions": "no"})
         assert "promotion" not in explicit.settings
         assert (default.score, default.state, default.settings["promotion"]) == (75, {"instructions": "yes"}, 1)
+
+
+async def test_race_drops_the_trailing_state_whose_run_can_be_resumed(node, tmp_path, capsys):
+    examples = [{"n": n, "answer": "yes" if n >= 30 else "no"} for n in range(300)]  # sorted by label
+    (tmp_path / "dev.jsonl").write_text("".join(json.dumps(example) + "\n" for example in examples))
+    for word in ("no", "yes"):
+        (tmp_path / f"{word}.json").write_text(json.dumps({"instructions": word}))
+    line = ("eval", "qa", "dev.jsonl", "--metric=exact", "--state=no.json", "--race")
+    store = {"MESHNODE_RUNS": f"sqlite:///{tmp_path}/runs.db"}
+    with registered(node.ready, node.token):
+        done = await CommandLine(tmp_path).run(*line, "--state=yes.json", "--fail-under=85", "--json", **store)
+    assert done.code == 0, done.err
+    dropped, winner = done.json["runs"]
+    assert (winner["score"], winner["examples"], "dropped" in winner) == (90, 300, False)
+    assert dropped["dropped"] is True
+    assert dropped["examples"] < 150
+    assert "dropped no after" in done.err
+    print_variants([(run["variant"], run) for run in done.json["runs"]], as_json=False)
+    assert f"{dropped['examples']}, dropped" in capsys.readouterr().out
+    resumed = await node.evaluate("qa", examples, state={"instructions": "no"}, run=dropped["run"])
+    assert resumed.score == 10
+    assert resumed.resumed >= dropped["examples"]
 
 
 async def test_a_resumed_evaluation_ignores_later_promotions(node):

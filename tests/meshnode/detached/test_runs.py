@@ -149,6 +149,7 @@ async def test_pause_resume_retry_and_cancel(lab: Lab) -> None:
 async def test_an_optimisation_survives_its_owner(lab: Lab) -> None:
     owner = await lab.start("a", "b", "c")
     options = {"budget": 3, "train": EXAMPLES[:4], "instructions": ["x", "y"], "variables": {"k": Range(1, 9)}}
+    options["test"] = [{**example, "copy": 1} for example in EXAMPLES[:10]]
     await owner.detached.optimize("echo", EXAMPLES, **options)
     await until(lambda: lab.count("a") == 20)
     await lab.nodes.running.pop("a").stop()
@@ -158,6 +159,7 @@ async def test_an_optimisation_survives_its_owner(lab: Lab) -> None:
     assert [row.index async for row in found.rows()] == list(range(result.examples)), "those of one trial"
     attached = await lab.nodes["c"].optimize("echo", EXAMPLES, keep=False, **options)
     assert (result.trials, result.evaluated) == (attached.trials, attached.evaluated - 20)
+    assert result.held_out == attached.held_out is not None
 
 
 async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
