@@ -13,6 +13,7 @@ import click
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
 from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.file_options import FILE
+from meshnode.cli.optimize_costs import estimate
 from meshnode.cli.optimize_report import report
 from meshnode.cli.options import budget_option, json_option, node_option, pairs_of, runs_option
 from meshnode.cli.output import reserve_stdout
@@ -78,6 +79,15 @@ Examples = Iterable[Mapping[str, Any]]
     multiple=True,
     help="Vary this variable over its allowed range or the listed values. Use a JSON list if a value contains a comma.",
 )
+@click.option(
+    "--model",
+    "models",
+    metavar="NAME",
+    multiple=True,
+    help="Run on this mesh model. Repeat it to choose among several.",
+)
+@click.option("--target", metavar="S", type=float, help="Find the cheapest state that scores at least S, such as 85.")
+@click.option("--dry-run", is_flag=True, help="Check the options and estimate calls and dollars, without running.")
 @click.option("--base", metavar="STATE.json", type=FILE, help="A file with the state to start from [the promoted one].")
 @click.option(
     "--parallel",
@@ -116,6 +126,9 @@ def optimize(
     options: tuple[str, ...],
     instructions: Path | None,
     vary: tuple[str, ...],
+    models: tuple[str, ...],
+    target: float | None,
+    dry_run: bool,
     base: Path | None,
     random_seed: int,
     out: Path | None,
@@ -149,7 +162,12 @@ def optimize(
     training = precheck_files([train], columns, metric) if train is not None else None
     testing = precheck_files([test], columns, metric) if test is not None else None
     # Nodes of earlier releases reject unknown options.
-    newer = {"test": None if testing is None else list(testing.examples), "test_share": test_share, "race": race}
+    newer: dict[str, Any] = {
+        "test": None if testing is None else list(testing.examples),
+        "test_share": test_share,
+        "race": race,
+    }
+    newer |= {"models": list(models) or None, "target": target}
     settings |= {name: value for name, value in newer.items() if value is not None}
     settings |= {
         "metric": metric,
@@ -160,6 +178,14 @@ def optimize(
         "seed": random_seed,
         "variables": dict(map(_variable, vary)),
     }
+    if dry_run:
+        if settings["run"] is not None:
+            raise click.BadParameter("estimates a whole run; leave out --resume", param_hint="--dry-run")
+        config = _config(app, seed, key_file, node)
+        reserve_stdout()
+        with found.in_use():
+            estimate(program, found.examples, settings, config, as_json=as_json)
+        return
     if detach:
         client = temporary_node_config(app, seed, key_file) if app or seed else None
         if client is None and settings.get("budget_usd") is not None:

@@ -82,6 +82,8 @@ class Submitter:
         # The base is stored, because the promotion may be rolled back before a failover.
         base = await default_base(self._mesh, program, None, None) if request.base is None else request.base
         options |= {"base": base, "instructions": list(request.instructions), "variables": request.variables}
+        if "models" in options:
+            options["models"] = list(request.models)
         for name, data in (("train", request.train), ("test", request.test)):
             if data is not None:
                 options[name] = [dict(example) for example in await read_all(data)]
@@ -91,7 +93,7 @@ class Submitter:
         as_stored = replace(optimisation_request(program, inputs.decode_options(stored)), name=request.name)
         examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
         pins = Pins(self._mesh, self._engine.variables)
-        search = await prepare_optimisation(self._mesh, program, examples, as_stored, pins)
+        search = await prepare_optimisation(self._mesh, program, examples, as_stored, pins, check_s=BUILD_S)
         return await self._submit(search.run, settings, request.budget_usd, stored, examples)
 
     async def commit(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any
 
@@ -13,9 +14,17 @@ from meshnode.evaluation.store.runs import Runs, resolve_run
 from meshnode.mesh import Mesh
 from meshnode.optimisation.history import KIND, VERSION, load_trials
 from meshnode.optimisation.search_space import State, digest
+from meshnode.programs.state_validation import MODEL
 
 
-async def default_base(mesh: Mesh, program: str, run: str | None, runs: Runs | str | None) -> State:
+def on_listed_model(base: State, models: Sequence[str]) -> State:
+    """Return the base on the first of these models, unless it names one of them. No other model is ever called."""
+    return {**base, MODEL: models[0]} if models and base.get(MODEL) not in models else base
+
+
+async def default_base(
+    mesh: Mesh, program: str, run: str | None, runs: Runs | str | None, models: Sequence[str] = ()
+) -> State:
     """Return the promoted state, or for a resumed run the one that it started with."""
     if run is None:
         return state_as_object((await promotion_for_run(mesh, program)).state or EMPTY)
@@ -23,7 +32,8 @@ async def default_base(mesh: Mesh, program: str, run: str | None, runs: Runs | s
     if stored is not None or wanted in (None, digest({})):
         return stored or {}
     await promotion_for_run(mesh, program)
-    retained = (state_as_object(one.state or EMPTY) for one in retained_promotions(mesh.state, program))
+    states = (state_as_object(one.state or EMPTY) for one in retained_promotions(mesh.state, program))
+    retained = (on_listed_model(state, models) for state in states)
     return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
 
 

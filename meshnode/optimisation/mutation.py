@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from meshnode.optimisation.search_space import Candidate, Domain, OneOf, Space, State, digest
@@ -31,6 +31,27 @@ def draw(space: Space, rng: random.Random) -> dict[str, Any]:
     for axis in space.axes:
         state[axis] = _draw_axis(axis, space, rng)
     return state
+
+
+def draw_many(space: Space, rng: random.Random, count: int) -> list[dict[str, Any]]:
+    """Sample states so that every listed instruction, model and value occurs before any occurs again."""
+    states = [draw(space, rng) for _ in range(count)]
+    if space.version == 1:
+        return states
+    for axis, values in (("instructions", space.instructions), (MODEL, space.models)):
+        for state, value in zip(states, _in_turns(values, rng), strict=False):
+            state[axis] = value
+    for name, domain in sorted(space.variables.items()):
+        for state, value in zip(
+            states, _in_turns(domain.values if isinstance(domain, OneOf) else (), rng), strict=False
+        ):
+            state["variables"][name] = value
+    return states
+
+
+def _in_turns(values: Sequence[Any], rng: random.Random) -> Iterator[Any]:
+    while values:
+        yield from rng.sample(values, len(values))
 
 
 def mutate(state: State, space: Space, rng: random.Random) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import inspect
 import math
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from typing import Any, Unpack
 from uuid import uuid4
 
@@ -30,6 +31,7 @@ from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.evaluation.store.trial_rows import TEST_TRIALS
 from meshnode.mesh import Mesh
 from meshnode.optimisation import held_out, trial_progress
+from meshnode.optimisation.cost_rules import cheapest_on_target, drop_dominated
 from meshnode.optimisation.history import History
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.request import OptimisationRequest, PreparedSearch, optimisation_request, prepare
@@ -41,8 +43,11 @@ from meshnode.optimisation.results import (
     best_state,
     merge_failures,
 )
-from meshnode.optimisation.search_space import Candidate, Trial, best_of, digest
+from meshnode.optimisation.search_space import Candidate, Space, Trial, best_of, digest
+from meshnode.optimisation.state_precheck import takes_no_state
+from meshnode.optimisation.tradeoff import trade_offs
 from meshnode.optimisation.trial_runner import TrialRunner
+from meshnode.programs.state_validation import MODEL
 from meshnode.recovery import Reason, Severity, category_of_name
 
 HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
@@ -95,7 +100,7 @@ class Optimizer:
         self._runner = TrialRunner(mesh, program, request, run, self._run_id, pinned, self._report_soon)
         size = len(self._space.examples)
         races = request.race and self._space.version > 1 and getattr(self._strategy, "races", True)
-        self._rule: Rule = getattr(self._strategy, "rule", drop_trailing) if races else score_all
+        self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
         self._order = shuffled(size, request.seed) if races else range(size)
         self._reserve = Reserve(self._run_id, request.budget_usd or detached_budget.get(), len(self._test))
         self._by_state: dict[str, Trial] = {}
@@ -143,6 +148,7 @@ class Optimizer:
         candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
         while candidates:
             self._strategy.learn(await self._try_all(dict(enumerate(candidates, len(self.done)))))
+            self._require_model_effect()
             if len(self.done) >= self._max_trials:
                 break
             proposed: Any = self._strategy.propose()
@@ -151,6 +157,14 @@ class Optimizer:
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
+
+    def _require_model_effect(self) -> None:
+        base = self.done[0]
+        if self._space.models and base.failed < base.examples and not self._runner.has_called(self._space.base[MODEL]):
+            raise InvalidInput(
+                f"choosing a model has no effect: {self._program!r} sent no request through DSPy or session.models; "
+                "use one of those, or vary a shared variable that names its model"
+            )
 
     async def _try_all(self, candidates: Mapping[int, Candidate]) -> list[Trial]:
         """Return the trials of one proposal. A state runs only once."""
@@ -189,7 +203,7 @@ class Optimizer:
             entrants = rivals | {number: one for number, one in own.items() if not self._is_unbuilt(number)}
             if not all(number in self.done for number in candidates):
                 try:
-                    await self._run_race(Race(sorted(entrants), len(self._order), rule), entrants)
+                    await self._run_race(Race(self._in_order(entrants), len(self._order), rule), entrants)
                 except BudgetUsedUp:
                     await self._cap_dropped(entrants)
                     raise
@@ -197,6 +211,14 @@ class Optimizer:
         if candidates:
             best = best_of(self._trials())
             self._best_rows = entrants.get(best.number) if best.scores else None
+
+    def _in_order(self, numbers: Iterable[int]) -> list[int]:
+        """Sort entrants for a rule's ties. With a target, fewer demos count as cheaper if there are no prices."""
+        if self._space.target is None:
+            return sorted(numbers)
+        candidates = {number: trial.candidate for number, trial in self.done.items()}
+        candidates |= {number: candidate for number, (candidate, _) in self._running.items()}
+        return sorted(numbers, key=lambda number: (len(candidates[number].state.get("demos", ())), number))
 
     async def _run_race(self, race: Race[int], entrants: Mapping[int, BatchedEvaluation]) -> None:
         is_racing = self._rule is not score_all and bool(self.done)
@@ -229,13 +251,15 @@ class Optimizer:
             if number in unbuilt:
                 await self._finish(self._unbuilt(number, candidate, len(self._order), unbuilt[number]))
             elif is_over or number not in remaining or len(race.entrant(number).scores) == race.size:
-                await self._finish(
-                    self._runner.trial(number, candidate, evaluation, self._order[: race.requested(number)])
-                )
+                trial = self._runner.trial(number, candidate, evaluation, self._order[: race.requested(number)])
+                # A race for a target ends as soon as its winner is confirmed.
+                await self._finish(replace(trial, dropped=False) if remaining == {number} else trial)
         self._give_up_if_hopeless()
 
     async def _cap_dropped(self, numbers: Iterable[int]) -> None:
         """Keep a lucky first batch from outranking the winner, for strategies and readers that only compare scores."""
+        if self._space.target is not None:  # higher scores than the winner's are expected
+            return
         trials = [self.done[number] for number in numbers if number in self.done]
         top = max((trial.score for trial in trials if not trial.dropped), default=0.0)
         for trial in trials:
@@ -292,10 +316,7 @@ class Optimizer:
         if number == 0:
             raise error
         if reason_of(error) == Reason.TAKES_NO_STATE and not self._may_select_model():
-            raise InvalidInput(
-                f"program {self._program!r} takes no state, so there is nowhere to put demos or instructions: give "
-                "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
-            ) from None
+            raise takes_no_state(self._program) from None
         return Trial(
             number=number, candidate=candidate, score=0.0, examples=examples, failed=examples, error=str(error)
         )
@@ -306,6 +327,8 @@ class Optimizer:
             raise MeshError(
                 f"each example failed for a reason that no candidate can change: {trial.error}; fix it and start again"
             )
+        if (target := self._space.target) is not None:
+            trial = replace(trial, meets_target=trial.is_scored and not trial.dropped and trial.score >= target)
         self._running.pop(trial.number, None)
         self.done[trial.number] = trial
         if self._history is not None:
@@ -399,6 +422,9 @@ class Optimizer:
             mixed=self._runner.mixed(),
             warnings=sorted(self._runner.warnings),
             held_out=self._held_out,
+            target=self._space.target,
+            meets_target=best.meets_target,
+            trade_offs=trade_offs(trials) if self._space.compares_cost else [],
         )
 
     def _report_soon(self) -> None:
@@ -434,6 +460,12 @@ class Optimizer:
             is_testing=self._is_testing,
         )
         self._request.on_progress(progress)
+
+
+def _default_rule(space: Space) -> Rule:
+    if space.target is not None:
+        return partial(cheapest_on_target, target=space.target / 100)
+    return drop_dominated if space.compares_cost else drop_trailing
 
 
 def _prompt_prefix(candidate: Candidate) -> list[bytes]:

@@ -30,6 +30,8 @@ class OptimisationOptions(RunOptions, total=False):
     max_demos: the maximum per candidate; 0 for none.
     instructions: alternatives to choose among.
     variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
+    models: the mesh models to choose among. The base runs on the first, unless its own model is listed.
+    target: a score, such as 85. The result is then the cheapest state that reaches it, or else the best one.
     base: the initial state; by default, the promoted one. A resumed run keeps its own.
     parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all workers.
     rate: total program runs per second, including retries; None for no limit.
@@ -49,6 +51,8 @@ class OptimisationOptions(RunOptions, total=False):
     max_demos: Annotated[int, INTEGER]
     instructions: Annotated[Iterable[str] | None, STRINGS]
     variables: Mapping[str, Any] | Iterable[str] | None
+    models: Annotated[Iterable[str] | None, STRINGS]
+    target: Annotated[float | None, NUMBER.or_none()]
     base: Any
     parallel: Annotated[int | None, INTEGER.or_none()]
     rate: Annotated[float | None, NUMBER.or_none()]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+import math
 import random
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -22,15 +25,17 @@ from meshnode.evaluation.state_loading import state_as_object
 from meshnode.evaluation.store.runs import NAME
 from meshnode.mesh import Mesh
 from meshnode.optimisation import registry
-from meshnode.optimisation.base_state import default_base, stored_version
+from meshnode.optimisation.base_state import default_base, on_listed_model, stored_version
+from meshnode.optimisation.demo_groups import group_demos
 from meshnode.optimisation.finite import MAX_FIELD, WithoutRepeats, size_of
 from meshnode.optimisation.held_out import Example, split_off, unseen
 from meshnode.optimisation.history import KIND, VERSION
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.results import OptimisationProgress
 from meshnode.optimisation.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
-from meshnode.optimisation.state_precheck import takes_state
+from meshnode.optimisation.state_precheck import check_candidates, check_models, takes_state
 from meshnode.optimisation.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
+from meshnode.programs.state_validation import MODEL
 
 log = structlog.get_logger("meshnode.optimisation")
 
@@ -50,6 +55,8 @@ class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
     max_demos: int = 8
     instructions: tuple[str, ...] = ()
     variables: Mapping[str, Any] = {}
+    models: tuple[str, ...] = ()
+    target: float | None = None
     base: State | None = None
     parallel: int | None = None
     rate: float | None = None
@@ -75,8 +82,9 @@ def optimisation_request(program: str, options: Mapping[str, Any]) -> Optimisati
     """Validate the arguments of `optimize`. Raises InvalidInput."""
     check_program_and_metric(program, options.get("metric", "exact"))
     fields = normalized(validated("optimize", OptimizeOptions, options, budget_means="max_trials"))
-    instructions = fields.get("instructions")
-    fields["instructions"] = (instructions,) if isinstance(instructions, str) else tuple(instructions or ())
+    fields["instructions"] = _as_tuple(fields.get("instructions"))
+    fields["models"] = tuple(dict.fromkeys(_as_tuple(fields.get("models"))))
+    fields["target"] = None if fields.get("target") is None else float(fields["target"])
     fields["variables"] = by_name(fields.get("variables"))
     if fields.get("base") is not None:
         fields["base"] = _as_json(state_as_object(fields["base"]))
@@ -85,6 +93,10 @@ def optimisation_request(program: str, options: Mapping[str, Any]) -> Optimisati
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
     if not 0 <= request.test_share < 0.5:
         raise InvalidInput(f"test_share must be at least 0 and below 0.5, not {request.test_share}")
+    if request.target is not None and not 1 <= request.target < math.inf:
+        raise InvalidInput(f"target is {request.target:g}; give a score in points, such as 85 for 85 % correct")
+    if 1 < len(request.models) >= request.max_trials:
+        raise InvalidInput(f"max_trials must be above the number of models, {len(request.models)}, to try them all")
     return request
 
 
@@ -95,29 +107,43 @@ async def prepare(
     request: OptimisationRequest,
     pins: Pins | None,
     version: int = SEARCH_VERSION,
+    *,
+    check_s: float | None = None,
 ) -> PreparedSearch:
     """Read the data, build the search space, and pin the base and the variables of a new run. Stores nothing.
 
-    version: of a new run; see `Space.version`. Raises InvalidInput (nothing to vary, bad data, unknown strategy),
-    Unreachable or NoLeader.
+    version: of a new run; see `Space.version`. check_s: how long to wait for a worker to check the candidates.
+
+    Raises InvalidInput (nothing to vary, candidates that cannot be applied, bad data, unknown strategy), UnknownMethod
+    (no such model), Unreachable or NoLeader.
     """
     if pins and request.variables:
         await mesh.state.synced()
     variables = domains(request.variables, pins.described() if pins else ())
-    base = await default_base(mesh, program, request.run, request.runs) if request.base is None else request.base
+    models, base = request.models, request.base
+    if base is None:
+        base = await default_base(mesh, program, request.run, request.runs, models)
+    base = on_listed_model(base, models)
+    if models and request.run is None:
+        await check_models(mesh, models)
     scored = await read_all(examples)
     if not scored:
         raise InvalidInput("the data set is empty; give at least one example")
-    if pins and request.budget_usd is not None:
+    if pins and request.budget_usd is not None and MODEL not in base:
         await warn_of_budget_gaps(mesh, program, request.tags)
     train, max_demos, instructions = request.train, request.max_demos, request.instructions
-    if variables and (max_demos > 0 or instructions) and not await _takes_state(mesh, program, request):
+    if (
+        (variables or len(models) > 1)
+        and (max_demos > 0 or instructions)
+        and not await _takes_state(mesh, program, request)
+    ):
         if instructions:
-            log.warning(f"program {program!r} takes no instructions, so only variables are tried")
+            log.warning(f"program {program!r} takes no instructions, so only variables and models are tried")
         train, max_demos, instructions = None, 0, ()
     if isinstance(request.run, str):
         version = await stored_version(request.run, request.runs)
     scored, training, test = await _divide(scored, train, max_demos, request, version)
+    has_groups = version > 1 and max_demos > 0 and bool(training)
     space = Space(
         base=dict(base),
         demos=training,
@@ -126,16 +152,26 @@ async def prepare(
         variables=variables,
         examples=scored,
         version=version,
+        groups=await asyncio.to_thread(group_demos, training, max_demos) if has_groups else None,
+        models=models,
+        target=request.target,
     )
     if not space.axes:
-        raise InvalidInput("nothing to optimise: allow demos (max_demos), or give instructions or variables to try")
+        raise InvalidInput(
+            "nothing to optimise: allow demos (max_demos), or give instructions, variables or models to try"
+        )
     strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
+    is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)
+    if version > 1 and is_built_in and request.max_trials > 1:  # a plug-in may propose states of any shape
+        with suppress(TimeoutError):
+            async with asyncio.timeout(check_s):
+                await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
     max_trials = request.max_trials
     identity = {**_resume_settings(request, space), "examples": _digest(scored), "train": _digest(training)}
     if version > 1:
         # An earlier release would replay other candidates. The suffix makes it refuse the run.
         identity |= {"examples": f"{identity['examples']} v{version}", "race": request.race, "test": _digest(test)}
-        if (size := size_of(space)) is not None and type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic):
+        if (size := size_of(space)) is not None and is_built_in:
             strategy = _without_repeats(strategy, space, request)
             max_trials = min(max_trials, size + 1)
     details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
@@ -172,6 +208,10 @@ def _without_repeats(strategy: Strategy, space: Space, request: OptimisationRequ
     if isinstance(strategy, Beam | Genetic):
         return WithoutRepeats(space, rng, strategy)
     return WithoutRepeats(space, rng, batch=request.options.get("batch", MAX_FIELD))
+
+
+def _as_tuple(given: Any) -> tuple[str, ...]:
+    return (given,) if isinstance(given, str) else tuple(given or ())
 
 
 def _as_json(base: State) -> dict[str, Any]:
@@ -213,6 +253,7 @@ def _resume_settings(request: OptimisationRequest, space: Space) -> dict[str, An
         "instructions": list(space.instructions),
         "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},
         "base": digest(space.base),
+        **({"models": list(space.models), "target": space.target} if space.models or space.target else {}),
     }
 
 

@@ -10,6 +10,8 @@ import msgspec
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.results import Spent
 from meshnode.optimisation.search_space import Trial, best_of
+from meshnode.optimisation.tradeoff import TradeOff
+from meshnode.programs.state_validation import MODEL
 
 
 class HeldOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +56,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     save_error: why autosave failed; `run` is then None.
     mixed: the conditions that changed between or during its trials.
     warnings: those of its trials' `EvaluationResult`s.
+    target, meets_target: the option, and whether the state reached it on the scoring set.
+    trade_offs: score against cost, the cheapest first; only with a target or several models.
     """
 
     state: dict[str, Any]
@@ -73,6 +77,9 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     mixed: list[str] = []
     held_out: HeldOut | None = None
     warnings: list[str] = []
+    target: float | None = None
+    meets_target: bool = False
+    trade_offs: list[TradeOff] = []
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
@@ -90,6 +97,10 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
         }
         if self.held_out is not None:
             value = {"held_out": msgspec.to_builtins(self.held_out), **value}
+        if self.target is not None:
+            value |= {"target": self.target, "meets_target": self.meets_target}
+        if self.trade_offs:
+            value["trade_offs"] = msgspec.to_builtins(self.trade_offs)
         if self.run is not None:
             value["run"] = self.run
         if self.save_error is not None:
@@ -172,6 +183,8 @@ def summary(trial: Trial) -> dict[str, Any]:
         "note": trial.candidate.note,
         "parents": list(trial.candidate.parents),
     }
+    if MODEL in state:
+        fields["model"] = state[MODEL]
     if "instructions" in state:
         fields["instructions"] = state["instructions"]
     if state.get("variables"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import structlog
@@ -19,6 +19,7 @@ from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput, MeshError, Overloaded, UnknownMethod
 from meshnode.evaluation.budget_check import inspect_program
 from meshnode.evaluation.coordinator import Evaluation, Settings
+from meshnode.evaluation.pinning import offered_models, require_model
 from meshnode.evaluation.request import RunRequest
 from meshnode.evaluation.scheduler.effects import Fail, Send
 from meshnode.evaluation.scheduler.eligible_nodes import still_offers
@@ -74,7 +75,27 @@ async def takes_state(
     return True
 
 
-async def require_applicable(mesh: Mesh, program: str, space: Space, request: RunRequest) -> None:
+async def check_models(mesh: Mesh, models: Sequence[str]) -> None:
+    """Raise UnknownMethod unless the mesh offers these models. Warns if their costs cannot be compared."""
+    for model in models:
+        await require_model(mesh, model)
+    offers = await offered_models(mesh) if len(models) > 1 else {}
+    for model in models:
+        if model in offers and offers[model].usd_in < 0:
+            log.warning(f"{model} has no known price, so it counts as free; set its price_input and price_output")
+
+
+async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunRequest, *, has_teacher: bool) -> None:
+    """Raise InvalidInput if no candidate would take effect. Builds the program, but never runs it."""
+    await _require_applicable(mesh, program, space, request)
+    predictors = await predictors_of(mesh, program, request.tags) if space.shown else None
+    if predictors is not None and (why := _why_demos_are_ignored(predictors, space, has_teacher=has_teacher)):
+        if space.axes == ("demos",):
+            raise InvalidInput(why)
+        log.warning(why)
+
+
+async def _require_applicable(mesh: Mesh, program: str, space: Space, request: RunRequest) -> None:
     """Raise InvalidInput if the program loads its base, but none of a sample of candidates. It does not run."""
     rng, errors = random.Random(0), []
     for _ in range(SAMPLES):
@@ -119,18 +140,11 @@ async def predictors_of(mesh: Mesh, program: str, tags: Mapping[str, str]) -> li
     return next((msgspec.convert(one, list[Predictor]) for one in found if one is not None), None)
 
 
-async def why_demos_are_ignored(
-    mesh: Mesh, program: str, space: Space, tags: Mapping[str, str], *, needs_outputs: bool
-) -> str | None:
-    """Return why DSPy would leave the demos out of every prompt, which it does silently, or None.
-
-    needs_outputs: False if a teacher adds the output fields.
-    """
-    if not space.shown or (predictors := await predictors_of(mesh, program, tags)) is None:
-        return None
+def _why_demos_are_ignored(predictors: Sequence[Predictor], space: Space, *, has_teacher: bool) -> str | None:
+    """Return why DSPy would silently leave the demos out of every prompt, or None. A teacher adds the outputs."""
     fields = {name for demo in space.demos for name in demo}
     for one in predictors:
-        if one.name in fields or (fields & {*one.inputs} and (fields & {*one.outputs} or not needs_outputs)):
+        if one.name in fields or (fields & {*one.inputs} and (fields & {*one.outputs} or has_teacher)):
             return None
     wanted = "; ".join(f"{', '.join(one.inputs)} -> {', '.join(one.outputs)}" for one in predictors) or "there is none"
     return (

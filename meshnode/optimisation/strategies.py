@@ -83,7 +83,8 @@ class Bootstrap:
             return starting
         if not self._is_taught:
             return [self._teacher()]
-        return [Candidate(variation.draw(self._space, self._rng), note="bootstrapped") for _ in range(self._batch)]
+        states = variation.draw_many(self._space, self._rng, self._batch)
+        return [Candidate(state, note="bootstrapped") for state in states]
 
     def learn(self, trials: Sequence[Trial]) -> None:
         """Adopt the demos that the teacher collected."""
@@ -193,7 +194,8 @@ def _fittest(trials: Sequence[Trial]) -> list[Trial]:
 
 
 def _filled_up(starting: Sequence[Candidate], count: int, space: Space, rng: random.Random) -> list[Candidate]:
-    return [*starting, *(Candidate(variation.draw(space, rng), note="drawn") for _ in range(count - len(starting)))]
+    drawn = variation.draw_many(space, rng, count - len(starting))
+    return [*starting, *(Candidate(state, note="drawn") for state in drawn)]
 
 
 def _source_of(demo: Mapping[str, Any], indices: Sequence[int], space: Space) -> int:

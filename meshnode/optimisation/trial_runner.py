@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import heapq
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -25,6 +26,7 @@ from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.request import OptimisationRequest
 from meshnode.optimisation.results import merge_failures
 from meshnode.optimisation.search_space import Candidate, State, Trial
+from meshnode.programs.state_validation import MODEL, split_model
 
 MAX_FEEDBACK, FEEDBACK_CHARACTERS = 16, 500  # per trial, and per example
 HEDGE_SAMPLES = 4  # a batch can be as small as 8 examples
@@ -51,7 +53,9 @@ class TrialRunner:
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
         self._pinned, self._on_change = pinned, on_change
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
-        self._good_examples = GoodExamples()
+        self._good_examples: defaultdict[str, GoodExamples] = defaultdict(
+            GoodExamples
+        )  # by model: each has its outages
         self._conditions = Conditions()
         self._open: dict[BatchedEvaluation, State] = {}
         self._evaluated = 0
@@ -76,7 +80,8 @@ class TrialRunner:
             limits=limits if self._pace is None else dataclasses.replace(limits, hedge_factor=0.0),
             seed=request.seed + seed,
             pace=self._pace,
-            good_examples=self._good_examples,
+            good_examples=self._good_examples[str(state.get(MODEL))],
+            cache=request.target is None and len(request.models) < 2,  # a cached response would hide its cost
         )
 
     async def open(
@@ -91,8 +96,8 @@ class TrialRunner:
         evaluation = BatchedEvaluation(self._mesh, self._program, examples, settings, self._run, slot)
         await evaluation.load(is_final=is_final)
         good = next((examples[row.index] for row in evaluation.rows.values() if row.error is None), None)
-        if good is not None and not self._good_examples:
-            self._good_examples.append(GoodExample(good, pack(dict(good)), settings.state, None))
+        if good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):
+            good_examples.append(GoodExample(good, pack(dict(good)), split_model(settings.state)[0], None))
         evaluation.on_change.append(lambda: self._changed(evaluation))
         self._open[evaluation] = state
         return evaluation
@@ -108,6 +113,10 @@ class TrialRunner:
     def slots(self) -> int:
         """Return the number of worker slots that can run the program."""
         return sum(one.slots for one in self._mesh.members() if can_run(one, self._program, self._request.tags))
+
+    def has_called(self, model: str) -> bool:
+        """Return whether a closed evaluation has sent a request to this model."""
+        return model in self._conditions.describe().get("models", ())
 
     def mixed(self) -> list[str]:
         """Return the conditions that have changed."""

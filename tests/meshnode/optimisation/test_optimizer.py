@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from meshnode.core.serialization import unpack
 from meshnode.errors import AppError, InvalidInput, MeshError, UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.store import open_runs
@@ -98,18 +99,18 @@ async def test_unbuildable_state_fails_only_its_trial() -> None:
     assert len(result.trials) == 3
 
 
-async def test_stateless_program_aborts_at_the_first_candidate() -> None:
+async def test_stateless_program_is_refused_before_it_runs() -> None:
     class Stateless(Program):
         async def answer(self, task: RunTask) -> TaskReply:
-            if task.state:
+            if b"demos" in (task.state or b""):
                 raise AppError(f"program 'qa': {TAKES_NONE}: give it load_state(state: dict)")
             return await super().answer(task)
 
     with pytest.raises(InvalidInput, match=r"'qa' takes no state.*give it an argument `state`"):
         await improve(program := Stateless(), parallel=1)
-    assert len(program.runs) == 30, "those of the program as it is"
+    assert not program.runs
     result = await improve(Stateless(), variables=domains({"skew": [0, 1]}, []))
-    assert len(result.trials) == 3, "a candidate without demos may do well"
+    assert [trial.error for trial in result.trials] == [""] * 3, "only the variables are tried"
 
 
 async def test_setup_error_aborts_after_the_base_trial() -> None:
@@ -163,7 +164,7 @@ async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp
         """Stops responding after a number of runs, to simulate an interruption."""
 
         async def answer(self, task: RunTask) -> TaskReply:
-            assert named, "the run has a name before anything is run"
+            assert named or unpack(task.example) is None, "the run has a name before anything is run"
             if sum(self.runs.values()) >= 140:
                 stopped.set()
                 await asyncio.Event().wait()
@@ -209,8 +210,9 @@ class Recording(Program):
         self.tasks: list[RunTask] = []
 
     async def answer(self, task: RunTask) -> TaskReply:
+        reply = await super().answer(task)  # raises for a check that only builds the program
         self.tasks.append(task)
-        return await super().answer(task)
+        return reply
 
 
 async def test_candidates_run_in_lanes_and_grouped_by_instruction() -> None:
@@ -221,6 +223,6 @@ async def test_candidates_run_in_lanes_and_grouped_by_instruction() -> None:
     assert sorted(list(lanes.values())[:3]) == sorted(set(lanes.values())) == [0, 1, 2]
     tasks.clear()
     await improve(program, instructions=["One.", "Two."], parallel=1, race=False, test_share=0)
-    instructions = [b"Two." in task.state for task in tasks if task.state]
+    instructions = [b"Two." in task.state for task in tasks if b"instructions" in (task.state or b"")]
     assert instructions == sorted(instructions)
     assert len(set(instructions)) == 2
