@@ -92,6 +92,18 @@ def test_trials_and_resumptions_share_the_cap(mesh):
     assert "is used up" in cluster.meshnode(*line, "--budget-usd=0.02", check=False).stderr, "not even the base fits"
 
 
+def test_a_budget_that_ends_in_a_race_still_gives_a_tested_leader(mesh):
+    cluster, model = mesh
+    data, before = cluster.folder / "many.jsonl", model.total
+    data.write_text("".join(f'{{"question": "q{n}", "answer": "a0"}}\n' for n in range(60)))
+    found = cluster.json("optimize", "qa", str(data), "--metric=exact", "--budget-usd=1.70")
+    assert found["complete"] is False
+    assert 100 < model.total - before <= 170
+    assert found["best"] > 0
+    assert found["held_out"]["examples"] == 15
+    assert next(one for one in found["trials"] if one["number"] == found["best"])["examples"] == found["examples"]
+
+
 def test_a_judge_in_the_callers_process_counts(mesh):
     cluster, model = mesh
     before = model.total
