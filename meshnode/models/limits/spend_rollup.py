@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Sequence
+from typing import Any
 
-from meshnode.models.limits.spend_database import KEY, SCOPES, Row, merge_rows, month_hours
-from meshnode.models.limits.spend_records import ALL_ROWS, COLUMNS, SUMS
+from meshnode.models.limits.spend_database import KEY, Row, merge_rows, month_hours
+from meshnode.models.limits.spend_records import ALL_ROWS, SUMS
 
 HOURLY_DAYS = 60  # a month is rolled up this long after its end
 
@@ -60,21 +61,18 @@ def _month(source: str, hour: int) -> dict[str, object]:
 
 def _roll_up_own(database: sqlite3.Connection, source: str, hour: int) -> None:
     month = _month(source, hour)
-    rows = database.execute(
-        f"""SELECT :source, :month, {_CALLER}, {SUMS} FROM (
-            SELECT * FROM {ALL_ROWS} WHERE {_IN_MONTH} UNION ALL
-            SELECT {COLUMNS} FROM rolled_up WHERE source = :source AND hour = :month) GROUP BY {_CALLER}""",  # noqa: S608
-        month,
-    ).fetchall()
-    merge_rows(database, "rolled_up", rows)
-    # `spend_checkpoint` subtracts these baselines from the sum of the hourly rows, so they must drop with it.
-    for scope in SCOPES:
-        query = f"SELECT sum(money), '{scope} ' || {scope} FROM {ALL_ROWS} WHERE {_IN_MONTH} GROUP BY 2"  # noqa: S608
-        removed = database.execute(query, month).fetchall()
-        database.executemany("UPDATE noted SET money = money - ? WHERE account = ?", removed)
+    query = f"SELECT {_CALLER}, {SUMS} FROM {ALL_ROWS} WHERE {_IN_MONTH} GROUP BY {_CALLER}"  # noqa: S608
+    stored = f"SELECT {SUMS} FROM rolled_up WHERE (source, {KEY}) = (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+    for row in database.execute(query, month).fetchall():
+        key, sums = (source, month["month"], *row[:5]), row[5:]
+        earlier = database.execute(stored, key).fetchone()  # not empty if the clock was set back
+        total: Any = (*key, *(one + (other or 0) for one, other in zip(sums, earlier, strict=True)))
+        merge_rows(database, "rolled_up", [total])
+        # `spend_checkpoint` subtracts these baselines from the sum of the hourly rows, so they must drop with it.
+        accounts = (f"{scope} {name}" for scope, name in zip(_CALLER.split(", "), row, strict=False))
+        database.execute("UPDATE noted SET money = money - ? WHERE account IN (?, ?, ?, ?, ?)", (sums[3], *accounts))
     for table in ("spent", "cut_off"):
         database.execute(f"DELETE FROM {table} WHERE {_IN_MONTH}", month)  # noqa: S608
-    _roll_up_copies(database, source, hour)
 
 
 def _roll_up_copies(database: sqlite3.Connection, source: str, hour: int) -> None:
