@@ -60,6 +60,7 @@ docker-test: $(READY)  ## nodes in containers; needs a Docker engine, or: sh .ci
 
 # Simulations, one per line. `make test` runs a few seeds of each; `make seeds` runs SEEDS.
 SEEDED := tests/simulation/raft/test_seeds.py
+SEEDED += tests/simulation/raft/test_rollback.py
 SEEDED += tests/simulation/replication/test_services.py
 SEEDED += tests/simulation/bft/test_simulation.py
 SEEDED += tests/simulation/bft/test_selection.py

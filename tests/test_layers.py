@@ -22,7 +22,7 @@ LAYERS = (
     ("evaluation", "pipelines"),
     ("optimisation", "runs"),
     ("workers", "detached"),
-    ("jobs",),
+    ("jobs", "backup"),
     ("integrations",),
     ("server",),
     ("node",),
@@ -45,6 +45,8 @@ DEFERRED = {
     "meshnode.detached.local_store": ("meshnode.evaluation.store",),
     "meshnode.models.limits.price_list": ("genai_prices",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
+    "meshnode.backup.collect": ("meshnode.backup",),
+    "meshnode.server.tls": ("cryptography.x509",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.
     "meshnode.integrations.dspy_provider": ("structlog", "meshnode.models"),
@@ -83,7 +85,7 @@ ABOVE = (
 INSIDE = ("meshnode.node", "meshnode.core.runtime", "meshnode.cluster.membership", "meshnode.workers")
 # Other packages may import only the WAL package itself and its two operator tools.
 DURABLE = "meshnode.state.wal"
-WAL_TOOLS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery"}
+WAL_TOOLS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery", f"{DURABLE}.epochs"}
 # Modules that the WAL package may import.
 BELOW_DURABLE = {
     DURABLE,

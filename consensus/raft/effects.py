@@ -100,6 +100,12 @@ class LostLog(msgspec.Struct, frozen=True):
     node: str
 
 
+class HistoryChecked(msgspec.Struct, frozen=True):
+    """A leader's history was checked. Unless `diverged_from` is None, the machine's state must not be served."""
+
+    diverged_from: str | None
+
+
 class LoadChunk(msgspec.Struct, frozen=True):
     """Read up to `length` bytes of a snapshot at `offset` and call `chunk_loaded`. Keep the snapshot meanwhile."""
 
@@ -133,6 +139,7 @@ Effect: TypeAlias = (
     | RoleChanged
     | Configured
     | LostLog
+    | HistoryChecked
     | LoadChunk
     | StoreChunk
     | Restore

@@ -8,7 +8,7 @@ from consensus.raft import deferred_followers, membership, reads, replication
 from consensus.raft import transfer as handover
 from consensus.raft.durability import persist_hard_state, send
 from consensus.raft.effects import Role
-from consensus.raft.messages import NOOP, Entry, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
+from consensus.raft.messages import PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply, extend_lineage, first_entry
 from consensus.raft.roles import (
     become_follower,
     clear_role_state,
@@ -242,4 +242,6 @@ def _become_leader(state: State) -> None:
     state.leadership = Leadership({}, first_index=state.log.last_index + 1)
     membership.watch_members(state)
     state.leadership.heartbeat_at = state.now + state.settings.heartbeat_ticks
-    replication.append(state, [Entry(state.term, b"", NOOP)])
+    entries = [first_entry(state.term, state.instance)]
+    state.lineage = extend_lineage(state.lineage, state.log.last_index + 1, entries)
+    replication.append(state, entries)

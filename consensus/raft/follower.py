@@ -16,6 +16,7 @@ from consensus.raft.messages import (
     Entry,
     LogLossNotice,
     configuration_of,
+    extend_lineage,
 )
 from consensus.raft.roles import become_follower, failure_timeout_ticks, note_slowness
 from consensus.raft.state import State
@@ -110,6 +111,9 @@ def _extend(state: State, source: str, first_index: int, entries: list[Entry]) -
         state.log.truncate_from(first_index)
         state.history.truncate_from(first_index)
         state.durability.truncate_from(first_index)
+        state.lineage = state.lineage.up_to(first_index - 1)
+    if entries[-1].term != state.log.last_term:
+        state.lineage = extend_lineage(state.lineage, first_index, entries)
     state.log.append(entries)
     if CONFIGURATION in map(_kind, entries):  # rare, so scan in C first
         for index, entry in enumerate(entries, first_index):

@@ -6,7 +6,7 @@ indexes and rounds start at 0; index 0 in term 0 is the empty log.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, TypeAlias
 
 import msgspec
@@ -14,11 +14,15 @@ from msgspec import Meta
 
 from consensus import nested_msgpack
 from consensus.raft.configuration import Configuration
+from consensus.raft.lineage import Lineage, Tenure
 
 Natural: TypeAlias = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 COMMAND, NOOP, CONFIGURATION = 0, 1, 2
-"""Kinds of entries: the application's bytes, a leader's first entry (§8), a `Configuration` (§6)."""
+"""Kinds of entries: the application's bytes, a leader's first entry (§8), a `Configuration` (§6).
+
+The data of a NOOP is its leader's instance id (see `lineage`).
+"""
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -37,12 +41,13 @@ class HardState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     life: Natural = 0
 
 
-class Snapshot(msgspec.Struct, array_like=True, frozen=True):
+class Snapshot(msgspec.Struct, array_like=True, frozen=True, repr_omit_defaults=True):
     """Describes a snapshot: it replaces all entries up to `index`. The machine's bytes are kept by the driver."""
 
     index: Natural = 0
     term: Natural = 0
     configuration: Configuration = Configuration()
+    lineage: Lineage | None = None
 
 
 class PreVote(msgspec.Struct, array_like=True, frozen=True, tag=0):
@@ -78,11 +83,11 @@ class VoteReply(msgspec.Struct, array_like=True, frozen=True, tag=3, repr_omit_d
     life: Natural = 0
 
 
-class Append(msgspec.Struct, array_like=True, frozen=True, tag=4):
+class Append(msgspec.Struct, array_like=True, frozen=True, tag=4, repr_omit_defaults=True):
     """AppendEntries (§5.3).
 
     With no entries and a new `round`, it is a heartbeat, whose reply confirms reads and leases. With neither, it only
-    announces `commit_index` and gets no reply unless rejected.
+    announces `commit_index` and gets no reply unless rejected. For `instance` and `lineage`, see `divergence`.
     """
 
     term: Natural
@@ -91,6 +96,8 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=4):
     commit_index: Natural
     round: Natural
     entries: list[Entry]
+    instance: Natural = 0
+    lineage: Lineage | None = None
 
 
 class AppendReply(msgspec.Struct, array_like=True, frozen=True, tag=5, repr_omit_defaults=True):
@@ -113,7 +120,7 @@ class AppendReject(msgspec.Struct, array_like=True, frozen=True, tag=6, repr_omi
     life: Natural = 0
 
 
-class SnapshotChunk(msgspec.Struct, array_like=True, frozen=True, tag=7):
+class SnapshotChunk(msgspec.Struct, array_like=True, frozen=True, tag=7, repr_omit_defaults=True):
     """InstallSnapshot (§7): the bytes of a snapshot from `offset` on."""
 
     term: Natural
@@ -121,6 +128,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, frozen=True, tag=7):
     offset: Natural
     data: bytes
     done: bool
+    instance: Natural = 0
 
 
 class SnapshotReply(msgspec.Struct, array_like=True, frozen=True, tag=8):
@@ -144,12 +152,13 @@ class ReadIndex(msgspec.Struct, array_like=True, frozen=True, tag=10):
     id: Natural
 
 
-class ReadIndexReply(msgspec.Struct, array_like=True, frozen=True, tag=11):
+class ReadIndexReply(msgspec.Struct, array_like=True, frozen=True, tag=11, repr_omit_defaults=True):
     """Allows read `id` to be served once `index` is applied."""
 
     term: Natural
     id: Natural
     index: Natural
+    instance: Natural = 0
 
 
 class LogLossNotice(msgspec.Struct, array_like=True, frozen=True, tag=12):
@@ -157,6 +166,13 @@ class LogLossNotice(msgspec.Struct, array_like=True, frozen=True, tag=12):
 
     term: Natural
     life: Natural
+
+
+class HistoryConflict(msgspec.Struct, array_like=True, frozen=True, tag=13):
+    """Tells the leader with this instance id that the sender follows another leader, of a longer, different history."""
+
+    term: Natural
+    instance: Natural
 
 
 Message: TypeAlias = (
@@ -173,6 +189,7 @@ Message: TypeAlias = (
     | ReadIndex
     | ReadIndexReply
     | LogLossNotice
+    | HistoryConflict
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -190,6 +207,27 @@ def decode(data: bytes) -> Message:
     except UnicodeDecodeError as error:
         raise msgspec.DecodeError(f"a string is not valid UTF-8: {error}") from None
     return message
+
+
+def first_entry(term: int, instance: int) -> Entry:
+    """Create a leader's first entry (§8)."""
+    return Entry(term, instance.to_bytes(8) if instance else b"", NOOP)
+
+
+def extend_lineage(lineage: Lineage, first_index: int, entries: Iterable[Entry]) -> Lineage:
+    """Return the lineage of a log after these entries are appended."""
+    term = lineage.tenures[-1].term
+    for index, entry in enumerate(entries, first_index):
+        if entry.term != term:
+            term = entry.term
+            lineage = lineage.then(Tenure(index, term, int.from_bytes(entry.data[:8]) if entry.kind == NOOP else 0))
+    return lineage
+
+
+def lineage_of(snapshot: Snapshot) -> Lineage:
+    """Return a snapshot's lineage. If an earlier release took it, only its last term is known."""
+    known = snapshot.lineage
+    return known if known is not None and known.tenures else Lineage((Tenure(snapshot.index, snapshot.term),))
 
 
 def configuration_entry(term: int, configuration: Configuration) -> Entry:

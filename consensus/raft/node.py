@@ -2,7 +2,8 @@
 
 While a majority of nodes is up and connected, every state machine applies the same commands in the same order. No
 partition, crash or delay can make two nodes disagree. A node may restart with its persisted state, or without it if it
-detects the loss (log checksums ensure that). Byzantine faults are out of scope; see `consensus/bft`.
+detects the loss (log checksums ensure that). If a disk is rolled back unnoticed, committed entries may be lost, but
+nodes that have them refuse the new history (see `lineage`). Byzantine faults are out of scope; see `consensus/bft`.
 
 **The core is pure.** It has no clock or I/O. Its inputs are `tick` (time), `step` (messages), `persisted` (completed
 writes) and the application's `propose`, `read`, `change_configuration` and `transfer`. Each returns effects (see
@@ -130,6 +131,7 @@ from typing import Any
 
 from consensus.raft import (
     deferred_followers,
+    divergence,
     election,
     follower,
     leader,
@@ -144,6 +146,7 @@ from consensus.raft import (
 from consensus.raft.configuration import Configuration
 from consensus.raft.durability import complete_writes
 from consensus.raft.effects import Effect, LoadChunk, Role, RoleChanged
+from consensus.raft.lineage import Position
 from consensus.raft.messages import Message, PreVote, PreVoteReply, Snapshot, Vote
 from consensus.raft.roles import become_follower, is_sticky, reset_countdown
 from consensus.raft.settings import Settings
@@ -164,15 +167,19 @@ _HANDLERS: dict[type, Callable[[State, str, Any], None]] = {
     messages.ReadIndex: reads.receive_read_index,
     messages.ReadIndexReply: reads.receive_read_index_reply,
     messages.LogLossNotice: follower.receive_log_loss_notice,
+    messages.HistoryConflict: divergence.receive_history_conflict,
 }
 _ANSWERED_WHEN_STALE = (messages.PreVote, messages.Vote, messages.Append, messages.SnapshotChunk)
 
 
 class Raft:
-    """One node of a cluster. Every method that changes it returns the effects to perform, in order."""
+    """One node of a cluster. Every method that changes it returns the effects to perform, in order.
 
-    def __init__(self, node_id: str, settings: Settings, rng: random.Random, stored: Stored) -> None:
-        self.state = load(node_id, settings, rng, stored)
+    instance: a random number that differs at each start. With 0, followers cannot check this node's history.
+    """
+
+    def __init__(self, node_id: str, settings: Settings, rng: random.Random, stored: Stored, instance: int = 0) -> None:
+        self.state = load(node_id, settings, rng, stored, instance)
         if self.state.configuration.deciders != {node_id}:  # a single voter campaigns immediately
             reset_countdown(self.state)
         self._reported = (Role.FOLLOWER, self.state.term, self.state.leader)
@@ -222,6 +229,8 @@ class Raft:
     def step(self, source: str, message: Message) -> list[Effect]:
         """Handle a message from `source`. Raises ProtocolViolation if no correct peer could have sent it."""
         state = self.state
+        if not divergence.admits(state, source, message):
+            return self._effects()
         if message.term > state.term and not _is_about_next_term(message):
             if type(message) is Vote and not message.transfer and is_sticky(state):
                 return []
@@ -229,6 +238,15 @@ class Raft:
         elif message.term < state.term and not isinstance(message, _ANSWERED_WHEN_STALE):
             return []
         _HANDLERS[type(message)](state, source, message)
+        return self._effects()
+
+    def note_applied(self, position: Position) -> None:
+        """Report that the machine holds committed entries up to a position, from a source other than `Apply`."""
+        self.state.applied_elsewhere = position
+
+    def learn_epoch(self, epoch: int) -> list[Effect]:
+        """Report that the cluster was restored in a new epoch, which may not include this node."""
+        divergence.learn_epoch(self.state, epoch)
         return self._effects()
 
     def lost(self, node: str) -> list[Effect]:

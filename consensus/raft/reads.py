@@ -65,7 +65,7 @@ def confirm(state: State) -> None:
         if follower in leadership.reserve:
             # it must apply up to the read index
             replication.send_entries(state, follower, leadership.progress[follower])
-        send(state, follower, ReadIndexReply(state.term, number, pending.index))
+        send(state, follower, ReadIndexReply(state.term, number, pending.index, state.instance))
     request_confirmation(state)
 
 

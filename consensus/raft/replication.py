@@ -8,6 +8,7 @@ from consensus.errors import NotLeader
 from consensus.raft import snapshots
 from consensus.raft.configuration import Voter, middle, voters_in
 from consensus.raft.durability import persist_entries, send
+from consensus.raft.lineage import Lineage
 from consensus.raft.messages import Append, Entry
 from consensus.raft.progress import NEVER, Mode, Progress
 from consensus.raft.roles import failure_timeout_ticks
@@ -121,33 +122,43 @@ def heartbeat(state: State) -> None:
         del leadership.rounds_begun[next(iter(leadership.rounds_begun))]
     for node, peer in leadership.progress.items():
         if peer.mode is Mode.SNAPSHOT:
-            _send_bare_heartbeat(state, node)
+            _send_bare_heartbeat(state, leadership, node, peer)
             snapshots.retry(state, node, peer)
         elif state.log.term_at(peer.next_index - 1) is None:
             snapshots.begin(state, node, peer)
-            _send_bare_heartbeat(state, node)
+            _send_bare_heartbeat(state, leadership, node, peer)
         else:
             _send_append(state, leadership, node, peer, peer.next_index, peer.next_index - 1)
 
 
 def _send_append(state: State, leadership: Leadership, node: str, peer: Progress, first: int, last: int) -> None:
     recent, count = leadership.recent, last - first + 1
+    lineage = _lineage_for(state, leadership, peer)
     if (
         recent is None
         or recent.prev_index != first - 1
         or len(recent.entries) != count
         or recent.round != leadership.round
         or recent.commit_index != state.commit_index
+        or recent.lineage is not lineage
     ):
         prev_term = state.log.term_at(first - 1)
         assert prev_term is not None, "compacted entries must be sent as a snapshot"
         entries = state.log.slice(first, last) if count else []
-        recent = Append(state.term, first - 1, prev_term, state.commit_index, leadership.round, entries)
+        recent = Append(
+            state.term, first - 1, prev_term, state.commit_index, leadership.round, entries, state.instance, lineage
+        )
         leadership.recent = recent
     peer.commit_sent = state.commit_index
     send(state, node, recent)
 
 
-def _send_bare_heartbeat(state: State, node: str) -> None:
+def _send_bare_heartbeat(state: State, leadership: Leadership, node: str, peer: Progress) -> None:
     """Send a heartbeat at index 0, which matches every log."""
-    send(state, node, Append(state.term, 0, 0, state.commit_index, require_leadership(state).round, []))
+    lineage = _lineage_for(state, leadership, peer)
+    send(state, node, Append(state.term, 0, 0, state.commit_index, leadership.round, [], state.instance, lineage))
+
+
+def _lineage_for(state: State, leadership: Leadership, peer: Progress) -> Lineage | None:
+    """Return the lineage for a follower to check, until it has this leader's first entry."""
+    return state.lineage if peer.match_index < leadership.first_index and state.instance else None

@@ -109,6 +109,8 @@ def may_campaign(state: State) -> bool:
 
     A node being removed may still be needed until the change commits (dissertation §4.2.2).
     """
+    if state.diverged_from is not None or state.log.last_index < state.epoch:
+        return False
     return state.restoring is None and not is_disk_stalled(state) and is_voter(state)
 
 

@@ -6,7 +6,7 @@ from consensus.raft import commit, follower
 from consensus.raft.configuration import History
 from consensus.raft.durability import persist_snapshot, send
 from consensus.raft.effects import LoadChunk, Restore, StoreChunk
-from consensus.raft.messages import Snapshot, SnapshotChunk, SnapshotReply
+from consensus.raft.messages import Snapshot, SnapshotChunk, SnapshotReply, lineage_of
 from consensus.raft.progress import Mode, Progress, SnapshotTransfer
 from consensus.raft.state import IncomingSnapshot, State
 
@@ -16,7 +16,8 @@ def describe(state: State) -> Snapshot:
     index = state.applied_index
     term = state.log.term_at(index)
     assert term is not None, "the applied index must be in the log or at its base"
-    return Snapshot(index, term, state.history.at(index))
+    lineage = state.lineage.up_to(index).recent() if state.instance else None
+    return Snapshot(index, term, state.history.at(index), lineage)
 
 
 def compacted(state: State, snapshot: Snapshot) -> None:
@@ -54,7 +55,7 @@ def chunk_loaded(state: State, request: LoadChunk, data: bytes | None, *, done: 
     if data is None:
         begin(state, request.to, peer)
     elif request.offset == peer.stream.offset:
-        send(state, request.to, SnapshotChunk(state.term, request.snapshot, request.offset, data, done))
+        send(state, request.to, SnapshotChunk(state.term, request.snapshot, request.offset, data, done, state.instance))
 
 
 def receive_snapshot_reply(state: State, source: str, message: SnapshotReply) -> None:
@@ -107,6 +108,7 @@ def _adopt(state: State, snapshot: Snapshot) -> None:
     """Replace the log with the snapshot. Nothing is acknowledged or applied until it is durable."""
     state.log.reset(snapshot.index, snapshot.term)
     state.history = History(snapshot.index, snapshot.configuration)
+    state.lineage = lineage_of(snapshot)
     state.snapshot = state.restoring = snapshot
     state.commit_index = state.applied_index = state.matched_index = snapshot.index
     state.incoming = None

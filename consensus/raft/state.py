@@ -2,6 +2,7 @@
 
     durability          pending writes and the messages that wait for them
     roles               role changes and election timeouts
+    divergence          checking a leader's history, and epochs
     commit              advancing commit_index and applying entries
     follower            receiving entries
     snapshots           compaction and snapshot transfer
@@ -27,6 +28,7 @@ import msgspec
 
 from consensus.raft.configuration import Configuration, History, Voter
 from consensus.raft.effects import Effect, Role, Send
+from consensus.raft.lineage import Lineage, Position
 from consensus.raft.log import Log
 from consensus.raft.messages import (
     CONFIGURATION,
@@ -36,6 +38,8 @@ from consensus.raft.messages import (
     Snapshot,
     configuration_entry,
     configuration_of,
+    extend_lineage,
+    lineage_of,
 )
 from consensus.raft.progress import Progress
 from consensus.raft.settings import Settings
@@ -153,6 +157,12 @@ class State:
     history: History
     commit_index: int
     applied_index: int  # handed out in `Apply`
+    lineage: Lineage  # of the whole log; never without a tenure
+    instance: int = 0  # identifies this process in the lineage
+    epoch: int = 0  # the newest known; >= lineage.epoch
+    checked: tuple[int, int] | None = None  # term and instance of the last leader whose history was accepted
+    diverged_from: str | None = None  # the node that showed this one another history
+    applied_elsewhere: Position = field(default_factory=Position)  # see `Raft.note_applied`
     durability: Durability = field(default_factory=Durability)
     role: Role = Role.FOLLOWER
     leader: str | None = None
@@ -186,7 +196,7 @@ class State:
         return self.history.current
 
 
-def load(node_id: str, settings: Settings, rng: random.Random, stored: Stored) -> State:
+def load(node_id: str, settings: Settings, rng: random.Random, stored: Stored, instance: int = 0) -> State:
     """Build a node's state from persisted data. Raises ValueError if the data is inconsistent."""
     snapshot, terms = stored.snapshot, [entry.term for entry in stored.entries]
     if terms != sorted(terms) or (terms and not snapshot.term <= terms[0] <= terms[-1] <= stored.hard_state.term):
@@ -197,6 +207,7 @@ def load(node_id: str, settings: Settings, rng: random.Random, stored: Stored) -
     for index, entry in enumerate(stored.entries, snapshot.index + 1):
         if entry.kind == CONFIGURATION:
             history.add(index, configuration_of(entry))
+    lineage = extend_lineage(lineage_of(snapshot), snapshot.index + 1, stored.entries)
     state = State(
         id=node_id,
         settings=settings,
@@ -209,6 +220,9 @@ def load(node_id: str, settings: Settings, rng: random.Random, stored: Stored) -
         history=history,
         commit_index=snapshot.index,
         applied_index=snapshot.index,
+        lineage=lineage,
+        instance=instance,
+        epoch=lineage.epoch,
         # A random start keeps read ids distinct across restarts.
         read_number=rng.getrandbits(48),
     )

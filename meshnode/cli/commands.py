@@ -45,6 +45,8 @@ COMMANDS = {
     "keys": "keys:keys",
     "ca": "ca:ca",
     "config": "config:config",
+    "backup": "backup:backup",
+    "restore": "backup:restore",
     "raft": "raft:raft",
     "wal": "wal:wal",
 }

@@ -40,6 +40,7 @@ MESH_WIDE_ROUTES = frozenset(
         "/app",
         "/app/push",
         "/app/rollback",
+        "/backup",
         "/demos",
         "/ecosystems",
         "/ecosystems/restart",
@@ -85,19 +86,20 @@ def get_lines(node: NodeTarget, path: str) -> Iterator[Any]:
 
 def get_text_lines(node: NodeTarget, path: str) -> Iterator[str]:
     """Yield the stripped lines of a streamed response. Raises Unreachable or the node's error."""
-    with _streamed(node, path) as response:
+    with get_stream(node, path) as response:
         for line in response:
             yield line.decode().strip()
 
 
 def get_chunks(node: NodeTarget, path: str) -> Iterator[bytes]:
     """Yield the body of a large response. Raises Unreachable or the node's error."""
-    with _streamed(node, path) as response:
+    with get_stream(node, path) as response:
         yield from iter(lambda: response.read(CHUNK_BYTES), b"")
 
 
 @contextmanager
-def _streamed(node: NodeTarget, path: str) -> Iterator[http.client.HTTPResponse]:
+def get_stream(node: NodeTarget, path: str) -> Iterator[http.client.HTTPResponse]:
+    """Send a GET and yield the response, to be read as a file. Raises Unreachable or the node's error."""
     node = _resolve_node(node, path)
     with NodeExchange(node, SILENCE_TIMEOUT_S) as exchange:
         exchange.connection.request("GET", path, headers=_authorization(node))

@@ -89,8 +89,8 @@ def _describe_role(target: str, after: dict[str, Any]) -> str:
 def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
     """Recover from one node after most voters are lost.
 
-    This stopped node's state seeds a new mesh. Without --yes, shows its log position and the possible data loss, so
-    that you can choose the most up-to-date node.
+    This stopped node's state starts a new epoch, which the other nodes follow. Without --yes, shows its log position
+    and the possible data loss, so that you can choose the most up-to-date node.
     """
     from meshnode.state.wal import disaster_recovery
 
@@ -102,9 +102,8 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
     if as_json:
         print_json({**asdict(done.before), "mesh_id": done.mesh_id, "aside": str(done.aside)})
         return
-    print_status(f"{data_dir} now holds the new mesh {done.mesh_id}; the old state is kept in {done.aside}")
-    print_status("start this node without --seed; then stop each other node, run: meshnode raft forget DATA-DIR --yes,")
-    print_status("and start it with this node as its --seed")
+    print_status(f"{data_dir} holds a new epoch of mesh {done.mesh_id}; the old state is kept in {done.aside}")
+    print_status("start this node; the other nodes follow by themselves")
 
 
 @raft.command()
@@ -114,8 +113,8 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
 def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
     """Detach a stopped node so that it can join another mesh.
 
-    It keeps its identity, and its state is moved aside. Use this on the other nodes after `recover`, including nodes
-    that return later.
+    It keeps its identity, and its state is moved aside. Use this also on a node whose history has diverged, to make it
+    follow the leader's.
     """
     from meshnode.state.wal import disaster_recovery
 
@@ -157,6 +156,7 @@ def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
     if aside is not None:
         if not as_json:
             print_status(f"the log was truncated there; the damaged log is kept in {aside}")
+            print_status("a node that has the lost entries will stop serving its copy, and its health says what to do")
     elif loss.reason is not None:
         start = "start the node to fetch the rest from the other voters; or " if loss.others else ""
         raise MeshError(f"nothing was changed; {start}add --yes to accept the loss")
@@ -168,6 +168,6 @@ def _describe_recovery(status: StoredLogSummary) -> str:
         f"{status.last_index} of term {status.last_term}; voters: "
         f"{', '.join(status.voters)}\nChoose the node with the greatest term, then the greatest "
         "index.\nCommitted writes that this node did not receive are lost; its uncommitted writes "
-        "become committed.\nThe recovered mesh is a new one: returning nodes of the old mesh can "
-        "neither disturb nor join it."
+        "become committed.\nEvery node that this one reaches will follow it, even a lost "
+        "voter that returns."
     )

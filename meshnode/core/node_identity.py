@@ -24,6 +24,7 @@ KEY_FILE = "identity.key"
 MESH_FILE = "mesh_id"
 FOUNDING_FILE = "founding"
 PEERS_FILE = "peers.json"
+REVOKED_FILE = "revoked"
 
 
 @dataclass(frozen=True)

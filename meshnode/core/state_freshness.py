@@ -1,6 +1,7 @@
 """Tracks whether a process's copy of the shared state can be trusted.
 
-unknown    empty or incomplete, as after a start: it must not be read as if nothing had been set
+unknown    empty or incomplete, as after a start: it must not be read as if nothing had been set;
+           or part of another history than the leader's
 stale      complete as of some earlier time: recovered from the log, copied from a peer, or cut off since
 current    confirmed by the leader (or Redis) since this process started, and still connected
 """
@@ -33,6 +34,7 @@ class Freshness:
     def __init__(self, follow: Callable[[], None], outage: Callable[[], str | None]) -> None:
         self.is_known = False  # stale or current
         self.is_synced = False  # it has been current at least once
+        self.divergence: str | None = None  # why the copy must not be served, and what to do
         self._follow = follow
         self._outage = outage
         self._synced = asyncio.Event()
@@ -47,12 +49,20 @@ class Freshness:
 
     def mark_known(self) -> None:
         """Record that the copy is complete as of some earlier time."""
-        self.is_known = True
+        self.is_known = self.divergence is None
+
+    def mark_diverged(self, reason: str) -> None:
+        """Record that the copy is not part of the leader's history. It is unknown until `divergence` is cleared."""
+        self.divergence = reason
+        self.is_known = self.is_synced = False
+        self._synced.clear()
+        self._grace_left_s = lambda: 0.0
 
     def mark_synced(self) -> None:
         """Record that the copy has every write acknowledged before this process started."""
-        self.is_known = self.is_synced = True
-        self._synced.set()
+        if self.divergence is None:
+            self.is_known = self.is_synced = True
+            self._synced.set()
 
     @property
     def level(self) -> Level:
@@ -66,6 +76,8 @@ class Freshness:
         """A one-line reason why the copy is not current, or None if it is current."""
         if (level := self.level) == "current":
             return None
+        if self.divergence is not None:
+            return f"this node does not serve shared state: {self.divergence}"
         return f"shared state is {level} on this node: {self._outage() or 'it has not synced since it started'}"
 
     async def wait(self) -> None:
@@ -96,7 +108,8 @@ class Freshness:
 
     def error(self) -> NoLeader:
         """Build the error for an operation that needs fresher state."""
-        return NoLeader(f"{self.problem}; retry, or see `meshnode status`", retry_after_s=1.0)
+        advice = "; retry, or see `meshnode status`" if self.divergence is None else ""
+        return NoLeader(f"{self.problem}{advice}", retry_after_s=1.0)
 
     async def _wait_synced(self, timeout_s: float) -> None:
         if timeout_s > 0:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from meshnode.backup.collect import Backups
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.settings import PROFILES
 from meshnode.cluster.security.factory import open_security
@@ -110,6 +111,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             weights_in=lambda: backend.state,
         )
         demos.serve()
+        Backups(self.mesh, lambda: membership.mesh_id or "", config.data_dir).serve()
         controllers = None if config.role == "client" else Controllers(self.mesh, config.controllers, config.data_dir)
         lm_cache = self._lm_cache()
         models = await self._models(membership, lm_cache if self.config.lm_cache else None)

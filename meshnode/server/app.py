@@ -38,6 +38,7 @@ from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_response, json_response, mesh_error_response
 from meshnode.server.routes import dashboard
 from meshnode.server.routes.api_keys import ApiKeyRoutes
+from meshnode.server.routes.backup import backup_routes
 from meshnode.server.routes.demos import DemoRoutes
 from meshnode.server.routes.deploy import AppRoutes
 from meshnode.server.routes.detached_runs import DetachedRunRoutes
@@ -112,6 +113,7 @@ def build(
             *RaftRoutes(node).routes(),
             *DetachedRunRoutes(node).routes(),
             *job_routes(node),
+            *backup_routes(node),
             *DemoRoutes(node).routes(),
             *SecurityRoutes(node).routes(),
             *SignInRoutes(credentials).routes(),

@@ -7,6 +7,8 @@ encoded record in hexadecimal. It contains no secrets. A corrupt file is ignored
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -16,7 +18,7 @@ from meshnode.cluster.membership.swim import Swim
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
-from meshnode.mesh import MemberChange
+from meshnode.mesh import Member, MemberChange
 
 log = structlog.get_logger("meshnode.membership")
 
@@ -36,6 +38,14 @@ class StoredPeer(msgspec.Struct, frozen=True):
 class _File(msgspec.Struct, frozen=True):
     mesh_id: str
     peers: list[StoredPeer]
+
+
+def export_peers(mesh_id: str, content: bytes, members: Iterable[Member]) -> bytes:
+    """Return a peers file for another node: a file's content, and the addresses of the members that it lacks."""
+    peers = {member.address: StoredPeer(member.name, member.address, "") for member in members}
+    with suppress(*UNDECODABLE):
+        peers |= {peer.address: peer for peer in msgspec.json.decode(content, type=_File).peers}
+    return msgspec.json.encode(_File(mesh_id, list(peers.values())[:_MAX_PEERS]))
 
 
 class PeersFile:

@@ -22,10 +22,9 @@ from meshnode.cluster.security.peer_allowlist import PeerAllowlist
 from meshnode.core.audit import audit
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
-from meshnode.core.node_identity import Identity
+from meshnode.core.node_identity import REVOKED_FILE, Identity
 from meshnode.errors import ConfigError, StorageError
 
-REVOKED_FILE = "revoked"
 _CERTIFICATE_CHECK_S = 60.0
 
 log = structlog.get_logger("meshnode.security")

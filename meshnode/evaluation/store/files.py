@@ -97,6 +97,18 @@ class FileRuns(Runs):
         sync_folder(self._directory)
         return run
 
+    def put_run(self, run: Run, history: Sequence[Point]) -> None:
+        """Create or replace a run and its history; see `Runs`."""
+        folder = self._directory / check_run_id(run.run_id)
+        self._require_room(0)
+        try:
+            folder.mkdir(mode=0o700, exist_ok=True)
+            sync_folder(self._directory)
+        except OSError as error:
+            raise _storage_error(folder, error) from None
+        _replace(folder / "points.jsonl", b"".join(msgspec.json.encode(point) + b"\n" for point in history))
+        _replace(folder / "run.json", msgspec.json.encode(run))
+
     def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
         """Record a run's final state; see `Runs`."""
         with self._lock:

@@ -157,6 +157,10 @@ class Runs(RunWriter, RunReader, Protocol):
         """List runs, newest first, optionally only those created before a time."""
         ...
 
+    def put_run(self, run: Run, history: Sequence[Point]) -> None:
+        """Create or replace a run and its history exactly as given, as from a backup. Its rows stay."""
+        ...
+
     def size(self, run_id: str) -> int:
         """Return a run's approximate size in bytes."""
         ...

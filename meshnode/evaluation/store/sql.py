@@ -131,12 +131,23 @@ class SqlRuns(Runs):
     ) -> Run:
         """Create a run; see `Runs`."""
         run = new_run(program, kind, settings, run_id)
-        row = {**msgspec.structs.asdict(run), "settings": _json(run.settings), "summary": _json(run.summary)}
         try:
-            self._insert_once(_runs, row, known_by=("run_id", "created"))
+            self._insert_once(_runs, _run_row(run), known_by=("run_id", "created"))
         except IntegrityError:
             raise InvalidInput(f"run {run.run_id!r} already exists; resume it, or choose another id") from None
         return run
+
+    def put_run(self, run: Run, history: Sequence[Point]) -> None:
+        """Create or replace a run and its history; see `Runs`."""
+        points = [{"run_id": run.run_id, **msgspec.structs.asdict(point)} for point in history]
+
+        def put(connection: Connection) -> None:
+            self._replace(connection, _runs, [_run_row(run)])
+            connection.execute(_points.delete().filter_by(run_id=run.run_id))
+            if points:
+                connection.execute(_points.insert(), points)
+
+        self._run(put)
 
     def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
         """Record a run's final state; see `Runs`."""
@@ -276,6 +287,12 @@ class SqlRuns(Runs):
         except IntegrityError:
             raise no_such_run(run_id, self.list_runs(limit=5)) from None
 
+    def _replace(self, connection: Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
+        if rows:
+            insert = self._upsert(table)
+            values = {column.name: insert.excluded[column.name] for column in table.c if not column.primary_key}
+            connection.execute(insert.on_conflict_do_update(index_elements=list(table.primary_key), set_=values), rows)
+
     def _upsert(self, table: sa.Table) -> Any:
         # ON CONFLICT needs the dialect's `insert`; both dialects have the same API.
         if self._engine.dialect.name == "postgresql":
@@ -393,6 +410,10 @@ def _to_finished(rows: Sequence[Any]) -> list[Finished]:
     return [
         Finished(index, bytes(digest), score, failed, bytes(outcome)) for index, digest, score, failed, outcome in rows
     ]
+
+
+def _run_row(run: Run) -> dict[str, Any]:
+    return {**msgspec.structs.asdict(run), "settings": _json(run.settings), "summary": _json(run.summary)}
 
 
 def _to_run(row: Any) -> Run:

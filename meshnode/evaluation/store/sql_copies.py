@@ -7,7 +7,7 @@ the database.
 from __future__ import annotations
 
 import secrets
-from typing import Any
+from collections.abc import Sequence
 
 import msgspec
 import sqlalchemy as sa
@@ -64,8 +64,7 @@ class SqlCopies(sql.SqlRuns):
             if not connection.execute(advance).rowcount:
                 raise StorageError(f"run {run_id} has a newer owner, or this copy of it was deleted")
             if (run := delta.run) is not None:
-                texts = {"settings": sql._json(run.settings), "summary": sql._json(run.summary)}
-                self._replace(connection, sql._runs, [{**msgspec.structs.asdict(run), **texts}])
+                self._replace(connection, sql._runs, [sql._run_row(run)])
             for table, items in (
                 (sql._parts, delta.parts),
                 (sql._finished, delta.rows),
@@ -88,6 +87,10 @@ class SqlCopies(sql.SqlRuns):
         """
         if self.fences(run_id).get(run_id, PRUNED) == PRUNED:
             raise StorageError(f"this node has no copy of run {run_id}")
+        return self.read_page(run_id, section, after)
+
+    def read_page(self, run_id: str, section: Section, after: int) -> Delta:
+        """Like `read`, for any run. Raises InvalidInput if there is no such run."""
         if section == "history":
             last = self.load_checkpoint(run_id)
             return Delta(self.load_run(run_id), points=self.load_history(run_id), checkpoints=[last] if last else [])
@@ -103,6 +106,15 @@ class SqlCopies(sql.SqlRuns):
             total += size
             count += total <= PAGE_BYTES
         return Delta(rows=self.load_finished(run_id, after=after, limit=max(1, count)))
+
+    def put_copy(self, run_id: str, fence: int, parts: Sequence[Part]) -> None:
+        """Store a copy's fence and parts unconditionally, as from a backup."""
+
+        def put(connection: Connection) -> None:
+            self._replace(connection, sql._fences, [{"run_id": run_id, "fence": fence}])
+            self._replace(connection, sql._parts, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in parts])
+
+        self._run(put)
 
     def fences(self, run_id: str | None = None) -> dict[str, int]:
         """Return the fencing token of one copy or of all, by run id."""
@@ -128,12 +140,6 @@ class SqlCopies(sql.SqlRuns):
             connection.execute(sql._parts.delete().filter_by(run_id=run_id, number=number))
 
         self._run(erase)
-
-    def _replace(self, connection: Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
-        if rows:
-            insert = self._upsert(table)
-            values = {column.name: insert.excluded[column.name] for column in table.c if not column.primary_key}
-            connection.execute(insert.on_conflict_do_update(index_elements=list(table.primary_key), set_=values), rows)
 
 
 def _preempt_stale_writers(connection: Connection, run_id: str, fence: int, *, is_takeover: bool) -> None:

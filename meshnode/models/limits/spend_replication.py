@@ -21,7 +21,7 @@ import structlog
 from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import MeshError, StorageError, UnknownMethod
-from meshnode.mesh import Member, Mesh, Request
+from meshnode.mesh import Caller, Member, Mesh, Request
 from meshnode.models.limits.budget_calendar import DAY_S
 from meshnode.models.limits.spend_database import KEY, Row, Table
 from meshnode.models.limits.spend_records import (
@@ -67,6 +67,16 @@ class StoreMonthlySpend(Request[None], array_like=True, frozen=True):
     rows: list[Row]
 
 
+class ReadSpend(Request[tuple[int, list[Row]]], array_like=True, frozen=True):
+    """Request for the next rows of a table, including the node's own records, and the serial of the last one."""
+
+    command: ClassVar[str] = "mesh.models.spend.read"
+    reply: ClassVar[Any] = tuple[int, list[Row]]
+
+    table: Table
+    after: int
+
+
 class GetProcessId(Request[str], array_like=True, frozen=True):
     """Request for an id that changes when a node restarts, and may thus have lost its copies."""
 
@@ -107,6 +117,7 @@ class SpendReplication:
         self._unsupported: set[tuple[object, ...]] = set()  # processes of older releases
         mesh.serve(StoreSpend, lambda request, _: self._store(request.rows))
         mesh.serve(StoreMonthlySpend, lambda request, _: self._store_monthly(request.rows))
+        mesh.serve(ReadSpend, self._read)
         mesh.serve(GetProcessId, lambda *_: self._new_source)
         mesh.serve(SpentBySource, lambda request, _: self._totals(request.query))
 
@@ -159,6 +170,21 @@ class SpendReplication:
             database.mark_changed(since)
             raise
 
+    async def _read(self, request: ReadSpend, _: Caller) -> tuple[int, list[Row]]:
+        if self._database.is_empty and not self._spending.totals:
+            return 0, []
+        try:
+            if not request.after:
+                await self._copy_own_rows()
+            page = self._page(request.table, request.after)
+        except (sqlite3.Error, OSError) as error:
+            raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
+        return page[-1][0] if page else 0, [row[1:] for row in page]
+
+    def _page(self, table: Table, after: int) -> list[Any]:
+        query = f"SELECT * FROM {table} WHERE serial > ? ORDER BY serial LIMIT ?"  # noqa: S608 - one of Table
+        return self._database.connection().execute(query, (after, PAGE_ROWS)).fetchall()
+
     async def _push_to(self, member: Member) -> None:
         try:
             progress = await self._progress_of(member)
@@ -189,9 +215,7 @@ class SpendReplication:
     async def _send(
         self, member: Member, progress: _Progress, table: Table, request: type[StoreSpend | StoreMonthlySpend]
     ) -> None:
-        database = self._database.connection()
-        query = f"SELECT * FROM {table} WHERE serial > ? ORDER BY serial LIMIT ?"  # noqa: S608
-        while page := database.execute(query, (progress.sent.get(table, 0), PAGE_ROWS)).fetchall():
+        while page := self._page(table, progress.sent.get(table, 0)):
             await self._mesh.request(member.node_id, request([row[1:] for row in page]), timeout_s=PUSH_TIMEOUT_S)
             progress.sent[table] = page[-1][0]
 

@@ -9,12 +9,13 @@ import asyncio
 import contextlib
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from itertools import islice
 
 import msgspec
 
 from consensus.machines.composite import Machine
+from consensus.raft.lineage import Lineage, Tenure
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.state.replication.messages import CommandRun, FeedPart, FollowerPosition, Replicas
 
@@ -55,6 +56,7 @@ class ChangeFeed:
         #: False on clients, which have no followers and so buffer nothing.
         self.is_followed = True
         self.replicas: Callable[[], Replicas | None] = lambda: None
+        self.lineage: Callable[[], Lineage] = Lineage
         self._recent: deque[CommandRun] = deque()
         self._buffered = self._buffered_bytes = self._newest_bytes = 0  # last: size of the newest group
         # Commands after this index are all in `_recent`.
@@ -143,6 +145,20 @@ class ChangeFeed:
         Entries that it reports having are skipped, and the rest is sent less often while reports keep arriving. `reads`
         is the newest state format it supports.
         """
+        sent: Tenure | None = None
+        async with contextlib.aclosing(self._parts_after(index, follower, reads)) as parts:
+            async for part in parts:
+                lineage = self.lineage()
+                if (tenure := lineage.position(self.applied_index).tenure) == sent:
+                    yield part
+                else:
+                    sent = tenure
+                    history = (lineage.up_to(self.applied_index), self.applied_index)
+                    yield msgspec.structs.replace(part, history=history)
+
+    async def _parts_after(
+        self, index: int, follower: tuple[str, int], reads: int | None
+    ) -> AsyncGenerator[FeedPart, None]:
         wakeup = asyncio.Event()
         self._wakeups.append(wakeup)
         progress = self._followers[follower] = _Follower()

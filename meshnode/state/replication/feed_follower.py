@@ -19,6 +19,7 @@ import structlog
 from channels.rng import chance
 from consensus.machines import formats
 from consensus.machines.composite import Change, Machine
+from consensus.raft.lineage import Lineage
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh
@@ -62,6 +63,7 @@ class FeedFollower:
     send_one_way(source, bytes): send a `FollowerPosition`.
     caught_up(): the machine now holds all of a source's known state.
     on_replicas(replicas): the source reported its configuration.
+    check(source, lineage, index, has_leader): raises MeshError if the machine must not follow that source.
     """
 
     def __init__(
@@ -78,7 +80,9 @@ class FeedFollower:
         send_one_way: Callable[[str, bytes], object],
         caught_up: Callable[[], None] = lambda: None,
         on_replicas: Callable[[Replicas], None] = lambda _: None,
+        check: Callable[[str, Lineage | None, int, bool], None] = lambda *_: None,
     ) -> None:
+        self._check = check
         self._on_replicas = on_replicas
         self._caught_up = caught_up
         self._mesh = mesh
@@ -228,10 +232,16 @@ class FeedFollower:
         chunks: list[bytes] = []
         clock = asyncio.get_running_loop().time
         led_at = clock()
+        lineage, source_index = None, 0
         try:
             async for part in parts:
                 if not self._is_needed():
                     return
+                if part.history is not None:
+                    lineage, source_index = part.history
+                if part.applied_index > follow.index:  # otherwise it is only this node's cursor
+                    source_index = max(source_index, part.applied_index)
+                self._check(stream.source, lineage, source_index, part.leader is not None)
                 self._record_activity(stream, clock())
                 if part.leader is not None:
                     led_at = self._led_at = stream.last_contact_at

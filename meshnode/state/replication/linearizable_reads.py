@@ -13,11 +13,12 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 import structlog
 
+from consensus.raft.lineage import Position
 from meshnode.errors import Closed, MeshError, NoLeader
 from meshnode.state.replication.messages import SUBMIT, SendOneWay, Submit, Submitted
 
@@ -36,6 +37,17 @@ Read: TypeAlias = tuple[float, asyncio.Future[None]]
 _encode = msgspec.msgpack.Encoder().encode
 
 
+async def no_wait() -> None:
+    """Complete immediately."""
+
+
+def failed(error: Exception) -> asyncio.Future[Any]:
+    """Return a future that has already failed."""
+    future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    future.set_exception(error)
+    return future
+
+
 class ReadIndexRequests:
     """Requests read indexes over the write path. The callback sends (peer, command, body) and returns success."""
 
@@ -45,7 +57,7 @@ class ReadIndexRequests:
         self._waiting: dict[int, tuple[str, asyncio.Future[int]]] = {}
         self._cooldowns: dict[str, float] = {}  # peer -> end of its cooldown
 
-    def request(self, peer: str) -> asyncio.Future[int] | None:
+    def request(self, peer: str, position: Position | None = None) -> asyncio.Future[int] | None:
         """Request a read index, or return None if the peer is in cooldown.
 
         The future resolves to the index, or to 0 if the peer has none. Cancel it on timeout.
@@ -57,7 +69,7 @@ class ReadIndexRequests:
         future: asyncio.Future[int] = loop.create_future()
         future.add_done_callback(partial(self._forget, number))
         self._waiting[number] = (peer, future)
-        if not self._send(peer, SUBMIT, _encode(Submit(number, []))):
+        if not self._send(peer, SUBMIT, _encode(Submit(number, [], position))):
             future.set_result(0)
         return future
 

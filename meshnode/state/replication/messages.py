@@ -14,6 +14,7 @@ import msgspec
 from channels.errors import Fault
 from channels.transport import ChannelName
 from consensus.machines.formats import FIRST
+from consensus.raft.lineage import Lineage, Position
 from meshnode.mesh import Request
 
 RAFT = "mesh.raft"
@@ -54,11 +55,12 @@ class Submit(msgspec.Struct, array_like=True, frozen=True):
     """A one-way Propose. The response is a Submitted with the same sender-chosen `number`.
 
     Without entries, it requests a read index, returned in `first_index`. On 0, which older nodes always send, use
-    `Barrier` instead.
+    `Barrier` instead. A reader whose `position` is in another history gets no index.
     """
 
     number: int
     entries: list[bytes]
+    position: Position | None = None
 
 
 class Submitted(msgspec.Struct, array_like=True, frozen=True):
@@ -100,11 +102,23 @@ class LocateLeader(Request[RaftView], array_like=True, frozen=True):
 
 
 class Barrier(Request[int], array_like=True, frozen=True):
-    """A request to a replica for a linearizable read index."""
+    """A request to a replica for a linearizable read index. `position` is as in `Submit`."""
 
     command: ClassVar[str] = "mesh.replication.barrier"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = int
+
+    position: Position | None = None
+
+
+class NewEpoch(Request[None], array_like=True, frozen=True):
+    """A leader's notice that the mesh was restored, and that logs which end before `epoch` are superseded."""
+
+    command: ClassVar[str] = "mesh.replication.epoch"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = None
+
+    epoch: int
 
 
 #: (first index, commands): a non-empty run of consecutive log commands.
@@ -125,6 +139,7 @@ class FeedPart(msgspec.Struct, array_like=True, frozen=True):
     stretches: list[CommandRun] = []
     is_complete: bool = False
     replicas: Replicas | None = None  # sent at the start of a stream, and when they change
+    history: tuple[Lineage, int] | None = None  # likewise: the replica's lineage, up to its applied index
 
 
 class Follow(Request[FeedPart], array_like=True, frozen=True):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 
 from consensus.errors import ConsensusError
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
 from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.history import MachineHistory
 from meshnode.state.replication.linearizable_reads import ReadIndexRequests
 from meshnode.state.replication.messages import Barrier
 from meshnode.state.replication.replica import Replica
@@ -29,19 +30,21 @@ async def own_read_index(replica: Replica | None, timeout_s: float = READ_TRY_S)
 
 
 class ReadIndexLookup:
-    """Requests the read index for a node that follows the change feed. `applied()` is its last applied index."""
+    """Requests the read index for a node that follows the change feed."""
 
     def __init__(
-        self, mesh: Mesh, directory: ReplicaDirectory, requests: ReadIndexRequests, applied: Callable[[], int]
+        self, mesh: Mesh, directory: ReplicaDirectory, requests: ReadIndexRequests, history: MachineHistory
     ) -> None:
         self._mesh = mesh
         self._directory = directory
         self._requests = requests
-        self._applied = applied
+        self._history = history
 
     def ask(self, leader: str | None, follower: FeedFollower | None) -> Awaitable[int | None]:
         """Send the request immediately. The result is None if no replica has a leader."""
-        pending = self._requests.request(leader) if leader is not None and leader != self._mesh.me.node_id else None
+        pending = None
+        if leader is not None and leader != self._mesh.me.node_id:
+            pending = self._requests.request(leader, self._history.position)
         return self._wait(leader, follower, pending)
 
     async def _wait(
@@ -56,7 +59,7 @@ class ReadIndexLookup:
                 async with asyncio.timeout(READ_TRY_S):
                     index = await pending
         if index:
-            if source in (None, leader) or index <= self._applied():
+            if source in (None, leader) or index <= self._history.applied():
                 return index
             # Otherwise send a Barrier to the feed source, which makes it flush.
         elif not self._directory.known:
@@ -66,7 +69,7 @@ class ReadIndexLookup:
             sources.insert(0, source)
         for source in sources:
             try:
-                return await self._mesh.request(source, Barrier(), timeout_s=READ_TRY_S)
+                return await self._mesh.request(source, Barrier(self._history.position), timeout_s=READ_TRY_S)
             except MeshError:
                 self._directory.avoid(source)
         self._directory.known = frozenset()  # the replicas may have changed

@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -28,6 +27,7 @@ from consensus.raft.effects import (
     Apply,
     Configured,
     Effect,
+    HistoryChecked,
     LoadChunk,
     LostLog,
     Persist,
@@ -39,14 +39,14 @@ from consensus.raft.effects import (
     Send,
     StoreChunk,
 )
-from consensus.raft.messages import COMMAND, Entry, Message, decode, encode
+from consensus.raft.messages import Message, decode, encode
 from consensus.raft.node import Raft
 from consensus.raft.settings import Settings
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.runtime.driver import Driver
-from meshnode.state.replication.messages import DONE, LOST, RAFT, SUBMITTED, UNKNOWN, CommandRun, Outcome
+from meshnode.state.replication.apply_entries import apply_entries
+from meshnode.state.replication.messages import LOST, RAFT, SUBMITTED, CommandRun, Outcome
 from meshnode.state.replication.proposal_batches import OutcomeReceiver, PendingProposals, ProposalBatch
-from meshnode.state.replication.proposal_outcomes import to_outcome
 from meshnode.state.replication.store import Store
 
 log = structlog.get_logger("meshnode.raft")
@@ -64,8 +64,6 @@ ANNOUNCE_S = 0.002  # how long a commit index may wait to be piggybacked on entr
 
 #: A clock that keeps running during system suspend, where available. Leases depend on that.
 _clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-_kind, _data = attrgetter("kind"), attrgetter("data")  # COMMAND is 0
-_ANSWERS = frozenset({bytes})
 
 
 class SendResponse(msgspec.Struct, frozen=True):
@@ -80,7 +78,7 @@ class Replica:
 
     Callbacks: send(to, command, bytes) sends on the coordination channel; applied(index, commands, changes) reports
     applied entries; changed() reports a new role, term, leader or configuration; failed(error) reports a fatal storage
-    or core error.
+    or core error; checked(diverged_from) reports a `HistoryChecked`.
     """
 
     def __init__(
@@ -96,6 +94,7 @@ class Replica:
         changed: Callable[[], None],
         failed: Callable[[Exception], None],
         settings: Settings | None = None,
+        checked: Callable[[str | None], None] = lambda _: None,
     ) -> None:
         self.machine = machine
         self.is_aside = False  # suspends the core's clock, so that it starts no elections
@@ -110,8 +109,10 @@ class Replica:
         self._restored = restored
         self._changed = changed
         self._failed = failed
+        self._checked = checked
         self._settings = settings or Settings(reserve_ticks=1)
-        self.core = Raft(node_id, self._settings, rng, store.stored)  # read-only for other classes
+        instance = 1 + rng.getrandbits(62)
+        self.core = Raft(node_id, self._settings, rng, store.stored, instance)  # read-only for other classes
         self._driver: Driver[Effect | SendResponse] = Driver(
             self, self._perform, tick_s=TICK_S, failed=failed, rest=self.core.rest
         )
@@ -291,6 +292,10 @@ class Replica:
         """Transfer leadership to a voter. Raises Refused."""
         self._run(self.core.transfer(target))
 
+    def learn_epoch(self, epoch: int) -> None:
+        """Handle the notice of a new epoch."""
+        self._run(self.core.learn_epoch(epoch))
+
     def tick(self) -> Iterable[Effect]:
         """Advance the core by the ticks elapsed since the last call."""
         now = _clock()
@@ -396,6 +401,8 @@ class Replica:
                 self._on_role(effect)
             case Configured():
                 self._changed()
+            case HistoryChecked():
+                self._checked(effect.diverged_from)
             case LostLog():
                 self._lost_logs[effect.node] = time.time()
                 log.error("a voter has lost its log; it will vote again after catching up", voter=effect.node)
@@ -430,14 +437,7 @@ class Replica:
     def _apply(self, effect: Apply) -> None:
         machine, first, entries = self.machine, effect.first_index, effect.entries
         former_format = machine.format
-        if first > machine.index and not any(map(_kind, entries)):  # the common case
-            data = list(map(_data, entries))
-            answers, changes = machine.apply_all(first, data)
-            # Fast path: every result is already encoded.
-            outcomes: Any = answers if _ANSWERS.issuperset(map(type, answers)) else list(map(to_outcome, answers))
-            stretches: list[CommandRun] = [(first, data)]
-        else:
-            outcomes, stretches, changes = self._apply_mixed(first, entries)
+        outcomes, stretches, changes = apply_entries(machine, first, entries)
         if machine.format > formats.NEWEST:  # after a downgrade this replica would diverge
             raise ConsensusError(formats.too_new(machine.format))
         if machine.format != former_format:
@@ -468,25 +468,6 @@ class Replica:
         if applied_index > index and self.leads:
             self._announcing = asyncio.get_running_loop().call_later(ANNOUNCE_S, self._announce, applied_index)
         self._run(self.core.announce(index))
-
-    def _apply_mixed(
-        self, first: int, entries: Sequence[Entry]
-    ) -> tuple[list[Outcome], list[CommandRun], list[Change]]:
-        machine, known = self.machine, self.machine.index
-        outcomes: list[Outcome] = []
-        stretches: list[CommandRun] = []
-        changes: list[Change] = []
-        for index, entry in enumerate(entries, first):
-            if entry.kind != COMMAND:
-                outcomes.append(DONE)
-            elif index <= known:  # already applied from the feed, which stores no results
-                outcomes.append(UNKNOWN)
-            else:
-                (answer,), changed = machine.apply_all(index, [entry.data])
-                stretches.append((index, [entry.data]))
-                changes += changed
-                outcomes.append(to_outcome(answer))
-        return outcomes, stretches, changes
 
     def _read_ready(self, effect: ReadReady) -> None:
         for number in effect.ids:

@@ -19,6 +19,11 @@ from meshnode.state.replication.quorum_diagnosis import QuorumDiagnosis
 AVOID_S = 10.0
 MAX_LOOKUPS = 4  # peers queried per lookup, one at a time
 LOOKUP_TIMEOUT_S = 1.0
+STUCK_S = 8.0  # far longer than an election
+STUCK = (
+    "no voter is known to be down, yet none is elected; if a voter's `raft/` was lost or removed, run "
+    "`meshnode raft recover` on the node with the newest log, or `meshnode restore`"
+)
 
 
 class ReplicaDirectory:
@@ -38,6 +43,7 @@ class ReplicaDirectory:
         self._on_leader = on_leader_hint
         self._is_linked = is_linked
         self._avoided: dict[str, float] = {}  # node id -> end of its cooldown
+        self._leaderless_since: float | None = None
         self.known: frozenset[str] = frozenset()  # the sources to try first; cleared when they fail
         self.replicas = Replicas()  # the newest configuration seen
         self.diagnosis = QuorumDiagnosis(mesh.members, data_dir)
@@ -104,9 +110,19 @@ class ReplicaDirectory:
                 self.replicas = replicas
             self.diagnosis.remember(replicas.voters + replicas.learners)
 
+    def note_leader(self, leader: str | None) -> None:
+        """Record whether this node knows of a leader."""
+        if leader is not None:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = asyncio.get_running_loop().time()
+
     def missing_voters(self) -> str | None:
-        """Name the voters that a leaderless mesh is waiting for, or return None if a majority is alive."""
-        return self.diagnosis.explain(self.replicas.voters)
+        """Say why a leaderless mesh elects no leader, or return None if it may be about to."""
+        problem, since = self.diagnosis.explain(self.replicas.voters), self._leaderless_since
+        if problem is None and since is not None and asyncio.get_running_loop().time() - since > STUCK_S:
+            return STUCK
+        return problem
 
     def _avoided_until(self, node: str, now: float) -> float:
         until = self._avoided.get(node, 0.0)

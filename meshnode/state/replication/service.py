@@ -33,7 +33,8 @@ from meshnode.state.replication.change_feed import ChangeFeed
 from meshnode.state.replication.commands import MachineCommandCodec
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.handover import retire, step_down
-from meshnode.state.replication.linearizable_reads import ReadBarriers, ReadIndexRequests
+from meshnode.state.replication.history import MachineHistory
+from meshnode.state.replication.linearizable_reads import ReadBarriers, ReadIndexRequests, failed, no_wait
 from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import (
     REACHED,
@@ -43,6 +44,7 @@ from meshnode.state.replication.messages import (
     FeedPart,
     Follow,
     LocateLeader,
+    NewEpoch,
     Propose,
     Proposed,
     RaftAdminRequest,
@@ -70,10 +72,6 @@ log = structlog.get_logger("meshnode.replication")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_submit = msgspec.msgpack.Decoder(Submit).decode
-
-
-async def _no_wait() -> None:
-    """Complete immediately."""
 
 
 def _replicas_of(replica: Replica) -> Replicas:
@@ -131,9 +129,13 @@ class Replication:
         )
         self._submission.outage = self._outage
         self._read_requests = ReadIndexRequests(send)
-        self._lookup = ReadIndexLookup(mesh, self._directory, self._read_requests, lambda: self._feed.applied_index)
         self._barriers = ReadBarriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
         self.freshness = Freshness(self.follow, self._outage)
+        self._history = MachineHistory(
+            mesh, self.machine, self.freshness, data_dir, applied=lambda: self._feed.applied_index, changed=self._resync
+        )
+        self._feed.lineage = lambda: self._history.lineage
+        self._lookup = ReadIndexLookup(mesh, self._directory, self._read_requests, self._history)
         self._hints: HintWriter | None = None
         self._leader_changed = asyncio.Event()
         self.spans: SpanRecorder | None = None
@@ -173,9 +175,13 @@ class Replication:
             restored=self._on_restored,
             changed=self._on_changed,
             failed=self._fail,
+            checked=self._history.checked,
         )
+        self._history.core = self._replica.core
         if replay_committed(self.machine, store):
             self.freshness.mark_known()
+        self._history.advanced()
+        self._directory.note_leader(None)
         if self._data_dir is not None:
             self._hints = HintWriter(self._replica, store, self.freshness)
             self._supervisor.start("commit hint", self._hints.run)
@@ -189,6 +195,7 @@ class Replication:
             self._mesh, self._replica, others=self._directory.others, found=self._on_replaced, back=self._on_changed
         )
         self._supervisor.start("replacement detector", self._replacement.run)
+        self._supervisor.start("epoch notices", self._history.announce_epoch)
         self.follow()
 
     def follow(self) -> None:
@@ -199,19 +206,18 @@ class Replication:
                 self.machine,
                 sources=self._directory.find,
                 is_needed=lambda: not self._is_member,
-                applied=self._on_applied,
+                applied=self._on_followed,
                 restored=self._on_stream_restored,
                 on_leader_hint=self._on_leader_hint,
                 lost=self._directory.avoid,
                 send_one_way=lambda source, raw: self._send(source, REACHED, raw),
                 caught_up=self.freshness.mark_known,
                 on_replicas=partial(self._directory.record, is_current=True),
+                check=self._history.check_source,
             )
             self._supervisor.start("following", self._follower.run)
             self.freshness.start_grace_period()
-            self._supervisor.start(
-                "sync", partial(sync_when_leader_known, self.synced, self._current_leader, self._leader_changed)
-            )
+            self._resync()
 
     async def hand_over(self) -> None:
         """Before going offline, hand over leadership, and also the vote unless this node keeps it (`keeps_vote`)."""
@@ -241,6 +247,8 @@ class Replication:
         return self._current_leader()
 
     def _current_leader(self) -> str | None:
+        if self.freshness.divergence is not None:
+            return None
         # A replica trusts its own core, even if that has no leader; hints may be stale.
         return self._replica.core.leader if self._replica is not None and self._is_member else self._leader_hint
 
@@ -271,7 +279,7 @@ class Replication:
 
     def missing_voters(self) -> str | None:
         """Say which nodes the mesh waits for, or return None if it has a leader or can elect one."""
-        return None if self._has_leader else self._directory.missing_voters()
+        return None if self._has_leader else self.freshness.divergence or self._directory.missing_voters()
 
     def statistics(self) -> dict[str, Any]:
         """This node's proposals, and the log's counters if it runs a core."""
@@ -286,11 +294,13 @@ class Replication:
 
     def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> Awaitable[None]:
         """Wait until a local read satisfies `consistency`. Fails with NoLeader."""
+        if self.freshness.divergence is not None:
+            return failed(self.freshness.error())
         if consistency != "linearizable":
             replica = self._replica
             has_lease = consistency == "lease" and replica is not None and replica.leads and replica.holds_lease()
             if has_lease or consistency in ("cached", "stale"):
-                return _no_wait()
+                return no_wait()
         if self._follower is None:
             self.follow()
         barrier = self._barriers.wait(timeout_s)
@@ -317,6 +327,8 @@ class Replication:
 
         Raises InvalidInput (rejected by a rule), NoLeader (not applied) or OutcomeUnknown.
         """
+        if self.freshness.divergence is not None:
+            return failed(self.freshness.error())
         spans = self.spans
         span = None if spans is None or spans.should_skip() else spans.begin("propose")
         work = self._submission.submit(command, timeout_s)
@@ -345,7 +357,7 @@ class Replication:
             log.warning("malformed write request dropped", source=source, error=str(error))
             return
         if replica is not None and not message.entries and self._is_member:
-            replica.read().add_done_callback(partial(self._send_read_index, source, message.number))
+            replica.read().add_done_callback(partial(self._send_read_index, source, message))
             return
         if replica is None or not replica.leads or not message.entries:
             self._send(source, SUBMITTED, _encode(Submitted(message.number, [], self.leader)))
@@ -356,9 +368,10 @@ class Replication:
         except Refused as error:
             responder.set_exception(error)
 
-    def _send_read_index(self, source: str, number: int, found: asyncio.Future[int]) -> None:
+    def _send_read_index(self, source: str, message: Submit, found: asyncio.Future[int]) -> None:
         index = 0 if found.cancelled() or found.exception() is not None else found.result()
-        self._send(source, SUBMITTED, _encode(Submitted(number, [], self.leader, index)))
+        index = index if self._history.confirms(message.position, index) else 0
+        self._send(source, SUBMITTED, _encode(Submitted(message.number, [], self.leader, index)))
         self._feed.flush()  # the peer may be waiting for this index on the feed
 
     def receive_answer(self, source: str, raw: bytes) -> None:
@@ -384,6 +397,7 @@ class Replication:
         self._mesh.serve(LocateLeader, lambda _message, _caller: self.status())
         self._mesh.serve(Barrier, self._answer_barrier)
         self._mesh.serve(Follow, self._answer_follow)
+        self._mesh.serve(NewEpoch, self._answer_new_epoch)
         self._mesh.serve(Retire, self._answer_retire)
         self._mesh.serve(RaftAdminRequest, self._answer_steer)
 
@@ -393,17 +407,24 @@ class Replication:
             self._replica.send_commit_index(caller.peer)
         return answer
 
-    async def _answer_barrier(self, _message: Barrier, caller: Caller) -> int:
+    async def _answer_barrier(self, message: Barrier, caller: Caller) -> int:
         index = await own_read_index(self._replica, caller.deadline - asyncio.get_running_loop().time())
         if index is None:
             raise NoLeader("this replica has no leader; try another", retry_after_s=0.1)
+        if not self._history.confirms(message.position, index):
+            raise NoLeader("this replica has another history than the reader", retry_after_s=1.0)
         self._feed.flush()  # the caller waits for this index on the feed
         return index
 
     def _answer_follow(self, message: Follow, caller: Caller) -> AsyncIterator[FeedPart]:
-        if not self._is_member:
+        if not self._is_member or self.freshness.divergence is not None:
             raise Unreachable("this node is not a replica; try another")
         return self._feed.stream(message.index, (caller.peer, message.number), message.reads)
+
+    def _answer_new_epoch(self, message: NewEpoch, _caller: Caller) -> None:
+        if self._replica is None:
+            raise Unreachable("this node is starting; retry")
+        self._replica.learn_epoch(message.epoch)
 
     async def _answer_retire(self, _message: Retire, caller: Caller) -> bool:
         if self._replica is None or self._voter_manager is None or not self._replica.leads:
@@ -450,6 +471,12 @@ class Replication:
         if not self._is_member:  # a replica learns the leader from its core
             await self._directory.locate()
 
+    def _resync(self) -> None:
+        """Confirm the state with a leader, after a start or once a divergence has ended."""
+        if self.freshness.divergence is None:
+            sync = partial(sync_when_leader_known, self.synced, self._current_leader, self._leader_changed)
+            self._supervisor.start("sync", sync)
+
     # Callbacks.
 
     def _on_first_barrier(self, barrier: asyncio.Future[None]) -> None:
@@ -468,6 +495,10 @@ class Replication:
         if changes:
             self._listeners.notify(changes)
 
+    def _on_followed(self, index: int, stretches: list[CommandRun], changes: list[Change]) -> None:
+        self._on_applied(index, stretches, changes)
+        self._history.advanced()
+
     def _on_wrote(self, index: int, version: int) -> None:
         self.written_index = max(self.written_index, index)
         self.written_version = max(self.written_version, version)
@@ -482,6 +513,7 @@ class Replication:
     def _on_stream_restored(self, index: int) -> None:
         self._feed.reset()
         self._feed.applied_index = max(self._feed.applied_index, index)
+        self._history.advanced()
         self._on_progress()
         self._listeners.notify([])
 
@@ -499,6 +531,8 @@ class Replication:
             self._directory.record(_replicas_of(replica), is_current=self._is_member)
         if replica is not None and replica.core.leader is not None:
             self._leader_hint = replica.core.leader
+        self._directory.note_leader(self.leader)
+        self._history.role_changed.set()
         self._submission.leader_changed()
         self._leader_changed.set()
         self._feed.wake()
@@ -506,5 +540,6 @@ class Replication:
     def _on_leader_hint(self, leader: str | None) -> None:
         if leader != self._leader_hint:
             self._leader_hint = leader
+            self._directory.note_leader(self.leader)
             self._leader_changed.set()
             self._submission.leader_changed()

@@ -13,9 +13,10 @@ Modules, lowest layer first:
     write_ordering  orders log and snapshot writes
     raft_store      combines log and snapshots for the Raft core
     repair          repairs a damaged log
+    epochs          starts a new epoch from a backup or a survivor's state
 
 The public API is `open_or_repair`, `open_raft_store`, `RaftStore`, `DirectoryLock` and the errors. Operators also use
-`inspection` (a readable log dump) and `disaster_recovery` (after losing the quorum or the only voter's log).
+`inspection` (a readable log dump), `disaster_recovery` (after losing the quorum or the only voter's log) and `epochs`.
 """
 
 from meshnode.state.wal.directory_lock import DirectoryLock

@@ -1,11 +1,8 @@
-"""Recovers from a permanent loss of quorum by starting a new mesh from a stopped node's state.
+"""Recovers from a permanent loss of quorum by starting a new epoch from a stopped node's state.
 
 Raft accepts no writes without a majority, and only an operator can know that the missing voters will never return.
-`recover` copies one node's log and snapshot into a new mesh with that node as its only voter. `forget` detaches each
-other stopped node from the old mesh.
-
-The new mesh id prevents a split brain: if the lost voters do return, the two meshes reject each other. The old state is
-moved aside, not deleted.
+`recover` makes one node the only voter of a new epoch (see `epochs`), which all other nodes follow, even lost voters
+that do return. `forget` detaches a stopped node from its mesh. The old state is moved aside, not deleted.
 
 Committed entries that this node never received are lost. Uncommitted entries that it did receive take effect; their
 writers got OutcomeUnknown.
@@ -14,25 +11,21 @@ writers got OutcomeUnknown.
 from __future__ import annotations
 
 import asyncio
-import shutil
-import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from consensus.raft.configuration import Configuration
-from consensus.raft.messages import configuration_entry
+from consensus.machines import formats
+from consensus.machines.composite import Machine, SnapshotRefused
+from consensus.raft.effects import Restore
+from consensus.raft.messages import COMMAND
 from consensus.raft.state import Stored
-from meshnode.core.node_identity import KEY_FILE, MESH_FILE, PEERS_FILE, load_identity, load_mesh_id, save_mesh_id
+from meshnode.core.node_identity import KEY_FILE, MESH_FILE, PEERS_FILE, load_identity, load_mesh_id, verify
 from meshnode.errors import ConfigError
 from meshnode.state.wal.directory_lock import DirectoryLock
-from meshnode.state.wal.errors import unusable
-from meshnode.state.wal.format import HardState
-from meshnode.state.wal.raft_store import LOG, SNAPSHOTS, open_raft_store
-from meshnode.state.wal.repair import configuration_in, new_log_epoch, repair, sync, write_log
+from meshnode.state.wal.epochs import RAFT, move_aside, start_epoch
+from meshnode.state.wal.raft_store import open_raft_store
+from meshnode.state.wal.repair import configuration_in, new_log_epoch, repair, sync
 from meshnode.state.wal.repair import salvage_state as salvage
-from meshnode.state.wal.snapshots import Snapshots
-
-RAFT = "raft"
 
 
 @dataclass(frozen=True)
@@ -98,22 +91,30 @@ def accept_loss(data_dir: Path) -> Path:
 
 
 def recover(data_dir: Path) -> RecoveryResult:
-    """Turn a stopped node's state into a new mesh with that node as its only voter.
+    """Start a new epoch from a stopped node's state, with that node as the only voter.
 
-    The new state is durable before the old one is moved, so an earlier crash changes nothing. Raises ConfigError or
-    StorageError.
+    Raises ConfigError or StorageError.
     """
     before = summarize_log(data_dir)
-    fresh = uuid.uuid4().hex
-    building = data_dir / f"{RAFT}.recovering"
-    shutil.rmtree(building, ignore_errors=True)
-    _copy(data_dir / RAFT, before, building, fresh)
-    aside = _move_aside(data_dir, before.mesh_id)
-    building.rename(data_dir / RAFT)
-    (data_dir / PEERS_FILE).unlink(missing_ok=True)  # peers of the old mesh would reject this node
-    save_mesh_id(data_dir, fresh)
-    sync(data_dir)
-    return RecoveryResult(before, fresh, aside)
+    if not before.last_index:
+        raise ConfigError(f"{data_dir}: this node's log is empty; recover from another node, or use `meshnode restore`")
+    machine = Machine(verify=verify)
+    store = open_raft_store(data_dir / RAFT, before.mesh_id, before.node_id, is_first=False)
+    stored = store.stored
+    try:
+        if stored.snapshot.index:
+            machine.restore(store.restore(Restore(stored.snapshot)))
+    except SnapshotRefused as error:
+        raise ConfigError(f"{data_dir}: {error}") from None
+    finally:
+        asyncio.run(store.close())
+    for index, entry in enumerate(stored.entries, stored.snapshot.index + 1):
+        if entry.kind == COMMAND and index > machine.index:
+            machine.apply(index, entry.data)
+    if machine.format > formats.NEWEST:
+        raise ConfigError(f"{data_dir}: {formats.too_new(machine.format)}")
+    _, aside = start_epoch(data_dir, before.mesh_id, before.node_id, machine, stored.hard_state.term)
+    return RecoveryResult(before, before.mesh_id, aside)
 
 
 def forget(data_dir: Path) -> Path | None:
@@ -124,28 +125,11 @@ def forget(data_dir: Path) -> Path | None:
     _, mesh_id = _owner(data_dir)
     if (data_dir / RAFT).is_dir():
         DirectoryLock(data_dir / RAFT).release()  # refuses while the node runs
-    aside = _move_aside(data_dir, mesh_id)
+    aside = move_aside(data_dir, mesh_id)
     for name in (PEERS_FILE, MESH_FILE):
         (data_dir / name).unlink(missing_ok=True)
     sync(data_dir)
     return aside
-
-
-def _copy(old: Path, summary: StoredLogSummary, new: Path, mesh_id: str) -> None:
-    node_id = summary.node_id
-    stored = salvage(old, summary.mesh_id, node_id).stored
-    if stored.snapshot.index:
-        held = Snapshots(old / SNAPSHOTS, summary.mesh_id, node_id)
-        found = held.load()
-        if found is None or found.description.index != stored.snapshot.index:
-            raise AssertionError("the snapshot that was just read is not the newest")
-        copies = Snapshots(new / SNAPSHOTS, mesh_id, node_id)
-        copies.load()
-        copies.save(found.description, found.chunks())
-    # Use a higher term, so that any message from the lost voters is stale.
-    term = max(stored.hard_state.term, summary.last_term) + 1
-    entries = [*stored.entries, configuration_entry(term, Configuration(voters=(node_id,)))]
-    write_log(new / LOG, (mesh_id, node_id), stored.snapshot.index, entries, HardState(term))
 
 
 def _summarize(node_id: str, mesh_id: str, stored: Stored) -> StoredLogSummary:
@@ -161,16 +145,3 @@ def _owner(data_dir: Path) -> tuple[str, str]:
     if mesh_id is None:
         raise ConfigError(f"{data_dir}: this node is not in a mesh; start it with --seed to join one")
     return load_identity(data_dir).node_id, mesh_id
-
-
-def _move_aside(data_dir: Path, mesh_id: str) -> Path | None:
-    if not (data_dir / RAFT).exists():
-        return None
-    number = 1
-    while (aside := data_dir / f"{RAFT}.before-{mesh_id[:8]}-{number}").exists():
-        number += 1
-    try:
-        (data_dir / RAFT).rename(aside)
-    except OSError as error:
-        raise unusable(data_dir, error) from None
-    return aside

@@ -14,15 +14,18 @@ Persists become durable in order (see `write_ordering`). If one fails with Stora
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import structlog
 
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
+from consensus.raft.lineage import Lineage
 from consensus.raft.messages import Entry, HardState, Snapshot
 from consensus.raft.state import Stored
 from meshnode.state.wal.directory_lock import DirectoryLock
@@ -34,8 +37,17 @@ from meshnode.state.wal.snapshots import Description, Snapshots
 from meshnode.state.wal.snapshots import Snapshot as Held
 from meshnode.state.wal.write_ordering import SyncCallback, WriteSequencer
 
+logger = structlog.get_logger("meshnode.wal")
+
+
+class _About(Configuration, frozen=True):
+    """A snapshot file's metadata. Earlier releases read it as a `Configuration`, and ignore the last field."""
+
+    lineage: Lineage | None = None
+
+
 _encoder = msgspec.msgpack.Encoder()
-_configuration_decoder = msgspec.msgpack.Decoder(Configuration)
+_about_decoder = msgspec.msgpack.Decoder(_About)
 
 
 #: Subdirectory names. REPAIRED is renamed to LOG in the last step of a repair (see `repair`).
@@ -68,7 +80,15 @@ def open_raft_store(
     except BaseException:
         lock.release()
         raise
-    return RaftStore(log, snapshots, lock, stored_of(recovered, snapshot), recovered.torn)
+    return RaftStore(log, snapshots, lock, stored_of(recovered, snapshot), recovered.torn, directory, mesh_id)
+
+
+def aside_path(directory: Path, mesh_id: str) -> Path:
+    """Return an unused path for keeping the state in `directory` when it is replaced."""
+    number = 1
+    while (aside := directory.with_name(f"{directory.name}.before-{mesh_id[:8]}-{number}")).exists():
+        number += 1
+    return aside
 
 
 def finish_repair(directory: Path) -> None:
@@ -93,8 +113,17 @@ class RaftStore:
     repaired: str | None = None
 
     def __init__(
-        self, log: WriteAheadLog, snapshots: Snapshots, lock: DirectoryLock, stored: Stored, torn: TornTail | None
+        self,
+        log: WriteAheadLog,
+        snapshots: Snapshots,
+        lock: DirectoryLock,
+        stored: Stored,
+        torn: TornTail | None,
+        directory: Path,
+        mesh_id: str,
     ) -> None:
+        self._directory = directory
+        self._mesh_id = mesh_id
         self.stored = stored
         self.torn = torn
         self.log = log
@@ -125,7 +154,7 @@ class RaftStore:
 
     async def load_chunk(self, effect: LoadChunk) -> tuple[bytes | None, bool]:
         """Return a snapshot chunk and whether it is the last, or (None, False) if the snapshot is gone."""
-        found = self._snapshots.find(_description(effect.snapshot))
+        found = self._snapshots.find(description_of(effect.snapshot))
         if found is None:
             return None, False
         try:
@@ -136,7 +165,7 @@ class RaftStore:
 
     def restore(self, effect: Restore) -> Iterator[bytes]:
         """The content of the snapshot that was just adopted, or loaded at the start."""
-        found = self._snapshots.find(_description(effect.snapshot))
+        found = self._snapshots.find(description_of(effect.snapshot))
         if found is None:
             raise AssertionError(f"snapshot {effect.snapshot.index} is durable but cannot be found")
         return found.chunks()
@@ -146,7 +175,7 @@ class RaftStore:
 
         Raises WriteFailed or StorageFull, in which case nothing has changed.
         """
-        await self._in_thread(self._snapshots.save, _description(snapshot), chunks)
+        await self._in_thread(self._snapshots.save, description_of(snapshot), chunks)
         await self.log.compact(await self._in_thread(self._snapshots.oldest_index))
 
     async def close(self) -> None:
@@ -167,14 +196,27 @@ class RaftStore:
             self._lost_chunk = None
         if self._lost_chunk is None:
             try:
-                self._snapshots.receive(_description(effect.snapshot), effect.offset, effect.data)
+                self._snapshots.receive(description_of(effect.snapshot), effect.offset, effect.data)
             except Exception as error:
                 self._lost_chunk = error
 
     def _adopt_received(self, snapshot: Snapshot) -> None:
         if self._lost_chunk is not None:
             raise self._lost_chunk
-        self._snapshots.adopt(_description(snapshot))
+        if snapshot.lineage is not None and 1 < self.log.next_index <= snapshot.lineage.epoch:
+            self._copy_aside()
+        self._snapshots.adopt(description_of(snapshot))
+
+    def _copy_aside(self) -> None:
+        """Keep the state that a new epoch replaces, which may have writes that the backup lacks."""
+        aside = aside_path(self._directory, self._mesh_id)
+        try:
+            shutil.copytree(self._directory, aside, ignore=shutil.ignore_patterns("*.part", ".*.tmp"))
+        except OSError as error:
+            shutil.rmtree(aside, ignore_errors=True)
+            logger.error("the mesh was restored; cannot keep this node's earlier state", error=str(error))
+        else:
+            logger.warning("the mesh was restored; this node follows, and keeps its earlier state", kept=str(aside))
 
     def _adopt(self, snapshot: Snapshot, on_done: SyncCallback) -> None:
         async def adopt() -> None:
@@ -192,8 +234,10 @@ class RaftStore:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work, *arguments)
 
 
-def _description(snapshot: Snapshot) -> Description:
-    return Description(snapshot.index, snapshot.term, _encoder.encode(snapshot.configuration))
+def description_of(snapshot: Snapshot) -> Description:
+    """Convert the core's `Snapshot` to a snapshot file's metadata."""
+    about = _About(**msgspec.structs.asdict(snapshot.configuration), lineage=snapshot.lineage)
+    return Description(snapshot.index, snapshot.term, _encoder.encode(about))
 
 
 def snapshot_of(held: Held | None) -> Snapshot:
@@ -201,4 +245,5 @@ def snapshot_of(held: Held | None) -> Snapshot:
     if held is None:
         return Snapshot()
     about = held.description
-    return Snapshot(about.index, about.term, _configuration_decoder.decode(about.about))
+    *configuration, lineage = msgspec.structs.astuple(_about_decoder.decode(about.about))
+    return Snapshot(about.index, about.term, Configuration(*configuration), lineage)

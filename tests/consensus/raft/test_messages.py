@@ -8,12 +8,14 @@ import msgspec
 import pytest
 
 from consensus.raft import Configuration, Settings, Snapshot, Stored
+from consensus.raft.lineage import Lineage, Tenure
 from consensus.raft.messages import (
     Append,
     AppendReject,
     AppendReply,
     Entry,
     HardState,
+    HistoryConflict,
     Message,
     PreVote,
     PreVoteReply,
@@ -44,6 +46,8 @@ MESSAGES: list[Message] = [
     TimeoutNow(7),
     ReadIndex(1, 2),
     ReadIndexReply(1, 2, 3),
+    Append(3, 2, 1, 2, 9, [], 77, Lineage((Tenure(0, 0), Tenure(2, 3, 77)), 1)),
+    HistoryConflict(3, 77),
 ]
 
 
@@ -53,7 +57,9 @@ def test_messages_round_trip(message: Message) -> None:
 
 
 def test_the_bytes_of_an_append_are_fixed() -> None:
-    assert encode(MESSAGES[4]).hex() == "9704030201020992930" + "1c40178009302c40001"
+    released = "04030201020992930" + "1c40178009302c40001"
+    assert decode(bytes.fromhex(f"97{released}")) == MESSAGES[4]
+    assert encode(MESSAGES[4]).hex() == f"99{released}00c0"  # earlier releases ignore the two appended fields
 
 
 def test_configuration_entry_round_trips() -> None:

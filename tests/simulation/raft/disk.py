@@ -6,6 +6,7 @@ flight survives a crash completely or not at all. Torn writes are tested in test
 
 from __future__ import annotations
 
+import copy
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -105,6 +106,16 @@ class Disk:
         term = max(self.snapshot.term, surviving[-1][1] if surviving else 0)
         hard_state = frames.HardState(term, None, 1 + self._rng.getrandbits(32))
         self._write(Batch(next_index, None, [], hard_state))
+
+    def take_image(self) -> Callable[[], None]:
+        """Take a file system snapshot. The result rolls the disk back to it, while the node is down."""
+        saved = copy.deepcopy(self._log), list(self._configurations), self.snapshot, self.data
+
+        def roll_back() -> None:
+            self._log, self._configurations, self._image = copy.deepcopy(saved[0]), list(saved[1]), None
+            self.snapshot, self.data = saved[2:]
+
+        return roll_back
 
     def slow(self, most: float) -> None:
         """Slow down log writes, snapshot writes or both."""

@@ -12,6 +12,7 @@ from consensus.raft.effects import (
     Accepted,
     Apply,
     Effect,
+    HistoryChecked,
     LoadChunk,
     Persist,
     ReadFailed,
@@ -80,7 +81,9 @@ class Host:
         self.epoch += 1
         self.is_up, self.is_paused = True, False
         stored = self.disk.start()
-        self.core = Raft(self.name, self.world.settings, random.Random(self.rng.getrandbits(64)), stored)
+        instance = self.world.new_instance()
+        self.core = Raft(self.name, self.world.settings, random.Random(self.rng.getrandbits(64)), stored, instance)
+        self.world.truth.started(self.name, self.core)
         self.machine = Registers()
         if self.disk.data:
             self.machine.restore(self.disk.data)
@@ -212,7 +215,10 @@ class Host:
             case Accepted():
                 accepting, self.accepting = self.accepting, []
                 self.batches.accepted(effect, accepting)
+            case HistoryChecked():
+                world.truth.checked(self.name, effect.diverged_from)
             case ReadReady():
+                world.truth.reading(self.name, self.core)
                 for reader in effect.ids:
                     key, reply = self.readers.pop(reader)
                     reply("done", self.machine.values.get(key))
@@ -233,7 +239,7 @@ class Host:
                 check(self.disk.snapshot == effect.snapshot, "the snapshot that was adopted is the newest")
                 self.machine = Registers()
                 self.machine.restore(self.disk.data)
-                check(world.truth.snapshots[effect.snapshot.index] == self.machine.dump(), "a snapshot came whole")
+                world.truth.restored(self.name, effect.snapshot, self.machine.dump())
                 self.batches.restored(effect.snapshot)
 
     def _persisted(self, epoch: int, number: int, error: Exception | None) -> None:
@@ -258,7 +264,7 @@ class Host:
         state = self.core.state
         if self.is_snapshotting or snapshot.index <= state.snapshot.index or state.restoring is not None:
             return
-        self.world.truth.describing(snapshot, data)
+        self.world.truth.describing(self.name, snapshot, data)
         self.is_snapshotting = True
         self.disk.save(snapshot, data, lambda _: self._saved(snapshot))
 

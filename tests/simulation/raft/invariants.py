@@ -10,6 +10,7 @@ durability            every message is backed by its sender's durable state
 monotony              commit_index never falls while a node runs; entries are applied in order, once
 applied once          no command of a client session runs twice
 configuration         a snapshot carries the configuration that was committed at its index
+no false alarm        without a rolled-back disk, no node finds that its history has diverged
 """
 
 from __future__ import annotations
@@ -58,6 +59,18 @@ class InvariantChecker:
         self.snapshots: dict[int, bytes] = {}
         self.reference = Registers()
         self.founders = founders
+
+    def started(self, node: str, core: Raft) -> None:
+        """A hook for checkers that track each process."""
+
+    def reading(self, node: str, core: Raft) -> None:
+        """A hook for checkers that cannot rely on the linearizability check."""
+
+    def checked(self, node: str, diverged_from: str | None) -> None:
+        check(diverged_from is None, f"no false alarm: {node} diverged from {diverged_from}")
+
+    def restored(self, node: str, snapshot: Snapshot, data: bytes) -> None:
+        check(self.snapshots[snapshot.index] == data, "a snapshot came whole")
 
     def took_office(self, node: str, core: Raft) -> None:
         check(self.leaders.setdefault(core.term, node) == node, "election safety: two leaders in term", core.term)
@@ -118,7 +131,7 @@ class InvariantChecker:
         """Check that an outgoing message is backed by the sender's durable state."""
         check(is_backed_by_disk(disk, effect.message, effect.to), f"durability: {effect} was sent too early")
 
-    def describing(self, snapshot: Snapshot, data: bytes) -> None:
+    def describing(self, node: str, snapshot: Snapshot, data: bytes) -> None:
         """Check a new snapshot against the committed history."""
         committed = [each for index, each in self.configurations if index <= snapshot.index]
         check(snapshot.configuration == committed[-1], f"configuration: not that of index {snapshot.index}")

@@ -57,6 +57,9 @@ def _aimed(requested: T | None, drawn: T) -> T:
 
 
 class World:
+    client_type, host_type, checker_type, nemesis_type = Client, Host, InvariantChecker, Nemesis
+    mixes_releases = True
+
     def __init__(self, seed: int, aim: Aim = Aim()) -> None:
         self.seed = seed
         self.aim = aim
@@ -64,6 +67,8 @@ class World:
         self.clock = Clock()
         self.network = Network(self.clock, rng)
         self.trace = 0
+        self.instance_rng = random.Random(f"instances {seed}")
+        self.unstamped_share = self.instance_rng.choice((0.0, 0.0, 0.3)) if self.mixes_releases else 0.0
         self.notes: deque[str] = deque(maxlen=60)
         self.tick_s = 0.02
         vacancy_ticks = random.Random(f"vacancy {seed}").choice((9, 10))
@@ -102,20 +107,24 @@ class World:
         self.history: dict[str, list[Operation]] = {key: [] for key in KEYS}
         count = _aimed(aim.founders, rng.choice((1, 2, 3, 3, 3, 5, 5)))
         founders = Configuration(tuple(f"n{number}" for number in range(1, count + 1)))
-        self.truth = InvariantChecker(founders)
+        self.truth = self.checker_type(founders)
         self.hosts: dict[str, Host] = {}
         for _ in founders.voters:
             self.add_host(founding(founders))
-        self.clients = [Client(self, f"c{number}") for number in range(1, 7)]
-        self.nemesis = Nemesis(self)
+        self.clients = [self.client_type(self, f"c{number}") for number in range(1, 7)]
+        self.nemesis = self.nemesis_type(self)
 
     def add_host(self, stored: Stored | None = None) -> None:
         """Add a founder, or a new node with an empty disk."""
         name = f"n{len(self.hosts) + 1}"
-        host = self.hosts[name] = Host(self, name, stored or Stored())
+        host = self.hosts[name] = self.host_type(self, name, stored or Stored())
         if self.lease_reads:
             host.tick_s *= self.rng.uniform(0.99, 1.01)  # clocks drift
         self.network.attach(name, host.receive)
+
+    def new_instance(self) -> int:
+        """Return the instance id of a starting process. Some have none, like those of earlier releases."""
+        return 0 if self.instance_rng.random() < self.unstamped_share else 1 + self.instance_rng.getrandbits(62)
 
     def lose_links(self, name: str) -> None:
         """Break the links to a node. Peers may notice late, after it has restarted, or not at all."""

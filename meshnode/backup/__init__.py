@@ -1,0 +1,5 @@
+"""Backups of a running mesh, and their restoration into a stopped node.
+
+records     the file format                    collect     gathers the records from all live nodes
+run_pages   copies runs between stores         restore     verifies a file, and starts a new epoch from it
+"""

@@ -1,0 +1,172 @@
+"""Gathers a backup from a running mesh: the replicated state, then each live node's spend records and runs.
+
+The state is a linearizable snapshot. Runs and spend are read after it, so every row that the state counts is included.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any, ClassVar, get_args
+
+import msgspec
+
+from consensus.machines.runs import RunRecord
+from meshnode.backup.records import Cursor, End, Header, Record, RunPage, SpendRows, StateChunk
+from meshnode.cluster.membership.peers_file import export_peers
+from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE
+from meshnode.errors import MeshError, StorageError, UnknownMethod
+from meshnode.mesh import Caller, Member, Mesh, Request
+from meshnode.models.limits.spend_database import Table
+from meshnode.models.limits.spend_replication import ReadSpend
+
+TIMEOUT_S = 45.0  # longer than a store waits for its lock, and shorter than a client waits for the next bytes
+BATCH = 100  # runs per request
+_MAX_NAMED = 5
+
+
+class RunList(msgspec.Struct, array_like=True, frozen=True):
+    """A store's id, some of its runs, and the `before` of the next request, if there are more."""
+
+    store: str
+    run_ids: list[str]
+    before: float | None
+
+
+class ListRuns(Request[RunList], array_like=True, frozen=True):
+    """Request for the ids of the runs that a node stores for this mesh, newest first."""
+
+    command: ClassVar[str] = "mesh.backup.list"
+    reply: ClassVar[Any] = RunList
+
+    before: float | None = None
+
+
+class ReadRuns(Request[tuple[list[RunPage], int]], array_like=True, frozen=True):
+    """Request for the next pages of some runs; see `run_pages.read_pages`."""
+
+    command: ClassVar[str] = "mesh.backup.read"
+    reply: ClassVar[Any] = tuple[list[RunPage], int]
+
+    run_ids: list[str]
+    cursor: Cursor
+
+
+class Backups:
+    """Takes backups, and serves this node's runs to the peers that take one. `mesh_id()` is empty while joining."""
+
+    def __init__(self, mesh: Mesh, mesh_id: Callable[[], str], data_dir: Path | None) -> None:
+        self._mesh = mesh
+        self._mesh_id = mesh_id
+        self._data_dir = data_dir
+
+    def serve(self) -> None:
+        """Register the handlers for peers' requests."""
+        self._mesh.serve(ListRuns, self._answer)
+        self._mesh.serve(ReadRuns, self._answer)
+
+    async def take(self, term: int, warnings: list[str]) -> AsyncIterator[Record]:
+        """Yield the records of a backup. Raises NoLeader before the first, or StorageError if this node's data fails.
+
+        term: the current Raft term. warnings: what the caller knows to be missing.
+        """
+        state, me = self._mesh.state, self._mesh.me
+        await state.barrier("linearizable")
+        chunks, records = state.machine.snapshot(), {record.run_id: record for record in state.machine.runs}
+        members = sorted(self._mesh.members(), key=lambda member: member.node_id != me.node_id)
+        nodes = [member for member in members if member.role == "node" and member.state != "left"]
+        peers = export_peers(self._mesh_id(), self._read_file(PEERS_FILE), nodes)
+        yield Header(self._mesh_id(), time.time(), me.release, term, peers, self._read_file(REVOKED_FILE))
+        while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+            yield StateChunk(chunk)
+        complete: set[str] = set()
+        missed = {"are down": [node.name for node in nodes if node.state in ("dead", "suspect")]}
+        for member in (member for member in members if member.state == "alive"):
+            try:
+                async for rows in self._spend_of(member):
+                    yield rows
+                async for page in self._runs_of(member, records, complete):
+                    yield page
+            except MeshError as error:
+                if member.node_id == me.node_id:
+                    raise
+                why = "run an earlier release" if isinstance(error, UnknownMethod) else f"failed ({error})"
+                missed.setdefault(why, []).append(member.name)
+        warnings = warnings + [
+            f"runs and spend that only these nodes store are missing, because they {why}: {_some(names)}"
+            for why, names in missed.items()
+            if names
+        ]
+        if lost := [run for run, record in records.items() if run not in complete and record.status != "deleted"]:
+            warnings.append(f"no copy of these detached runs or jobs could be read: {_some(lost)}")
+        yield End(len(complete), warnings)
+
+    async def _spend_of(self, member: Member) -> AsyncIterator[SpendRows]:
+        for table in get_args(Table):  # hourly rows first, because they may be rolled up meanwhile
+            after = 0
+            while True:
+                after, rows = await self._mesh.request(member.node_id, ReadSpend(table, after), timeout_s=TIMEOUT_S)
+                if not rows:
+                    break
+                yield SpendRows(table, rows)
+
+    async def _runs_of(
+        self, member: Member, records: dict[str, RunRecord], complete: set[str]
+    ) -> AsyncIterator[RunPage]:
+        """Yield the pages of a node's runs that are not `complete` yet, except outdated copies of detached runs."""
+        before = None
+        while True:
+            listed: RunList = await self._request(member, ListRuns(before))
+            wanted = [
+                run_id
+                for run_id in listed.run_ids
+                if run_id not in complete and (run_id not in records or _is_held(records[run_id], listed.store))
+            ]
+            cursor: Cursor = ("history", -1)
+            while wanted:
+                pages, done = await self._request(member, ReadRuns(wanted[:BATCH], cursor))
+                del wanted[:done]
+                is_midway = pages and wanted and pages[-1].run_id == wanted[0]
+                cursor = pages[-1].next if is_midway else ("history", -1)
+                for page in pages:
+                    yield page
+                    if page.next is None:
+                        complete.add(page.run_id)
+            if (before := listed.before) is None:
+                return
+
+    async def _request(self, member: Member, message: ListRuns | ReadRuns) -> Any:
+        if member.node_id != self._mesh.me.node_id:
+            return await self._mesh.request(member.node_id, message, timeout_s=TIMEOUT_S)
+        # The administrator of this node may also read its runs from releases that recorded no mesh.
+        return await asyncio.to_thread(_read_store, message, {self._mesh_id(), ""})
+
+    async def _answer(self, message: ListRuns | ReadRuns, _caller: Caller) -> Any:
+        return await asyncio.to_thread(_read_store, message, {self._mesh_id()} - {""})
+
+    def _read_file(self, name: str) -> bytes:
+        try:
+            return b"" if self._data_dir is None else (self._data_dir / name).read_bytes()
+        except FileNotFoundError:
+            return b""
+        except OSError as error:
+            raise StorageError(f"{error.filename}: {error.strerror}; make it readable") from None
+
+
+def _read_store(message: ListRuns | ReadRuns, meshes: set[str]) -> Any:
+    from meshnode.backup import run_pages  # most nodes never need SQLAlchemy
+
+    if isinstance(message, ListRuns):
+        return RunList(*run_pages.list_runs(meshes, message.before))
+    return run_pages.read_pages(meshes, message.run_ids, message.cursor)
+
+
+def _is_held(record: RunRecord, store: str) -> bool:
+    return record.status != "deleted" and record.has_copy_in(store)
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+    return ", ".join(names[:_MAX_NAMED]) + more

@@ -1,0 +1,153 @@
+"""Restores a backup into a stopped node, which becomes the only voter of a new epoch of the backup's mesh.
+
+The whole file is verified first. Runs and spend records are then merged into the node's stores, and the state is
+replaced last, so a restore that is interrupted can be repeated.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.machines.composite import Machine, SnapshotRefused
+from consensus.machines.runs import ACTIVE, Copy
+from meshnode.backup import run_pages
+from meshnode.backup.records import DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.directory_lock import refuse_if_in_use
+from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity, load_mesh_id, verify
+from meshnode.errors import ConfigError, InvalidInput, StorageError
+from meshnode.evaluation.store.runs import check_run_id
+from meshnode.evaluation.store.sql_copies import SqlCopies
+from meshnode.models.limits.spend_database import SpendDatabase
+from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
+from meshnode.state.wal import DirectoryLock
+from meshnode.state.wal.epochs import start_epoch
+
+#: Added to each run's fencing epoch, to overtake the owners that it has had since the backup.
+RUN_EPOCH_GAP = 1000
+
+
+@dataclass(frozen=True)
+class Contents:
+    """A verified backup. runs: the ids of its complete runs. warnings: what it lacks."""
+
+    header: Header
+    machine: Machine
+    runs: frozenset[str]
+    warnings: list[str]
+
+
+@dataclass(frozen=True)
+class Restored:
+    """The result of a restore. `aside` is the new location of the node's earlier state."""
+
+    node_id: str
+    epoch: int
+    aside: Path | None
+
+
+def verify_backup(file: BinaryIO) -> Contents:
+    """Read a whole backup. Raises DamagedBackup or OSError."""
+    records = read_records(file.read)
+    header, machine, runs, warnings = next(records), Machine(verify=verify), set[str](), list[str]()
+    assert isinstance(header, Header), "read_records checks the order"
+
+    def state_chunks() -> Iterator[bytes]:
+        for record in records:
+            if isinstance(record, StateChunk):
+                yield record.data
+            elif isinstance(record, RunPage):
+                run, _ = run_pages.decode_page(record)
+                if run is not None and run.run_id != check_run_id(record.run_id):
+                    raise DamagedBackup(f"run {record.run_id} has the description of another")
+                if record.next is None:
+                    runs.add(record.run_id)
+            elif isinstance(record, End):
+                warnings.extend(record.warnings)
+
+    try:
+        machine.restore(state_chunks())  # reads to the end of the file
+    except (SnapshotRefused, InvalidInput, *UNDECODABLE) as error:
+        raise DamagedBackup(str(error)) from None
+    return Contents(header, machine, frozenset(runs), warnings)
+
+
+def check_target(contents: Contents, data_dir: Path) -> None:
+    """Raise DirectoryInUse if a node runs in the directory, or ConfigError if it belongs to another mesh."""
+    refuse_if_in_use(data_dir)
+    if load_mesh_id(data_dir) not in (None, contents.header.mesh_id):
+        raise ConfigError(
+            f"{data_dir} belongs to another mesh than the backup; choose another directory, or first run "
+            f"`meshnode raft forget {data_dir} --yes`"
+        )
+
+
+def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url: str | None = None) -> Restored:
+    """Restore a verified backup into a data directory and a run store. Raises ConfigError or StorageError."""
+    check_target(contents, data_dir)
+    header, node_id = contents.header, load_identity(data_dir).node_id
+    with ExitStack() as stack:
+        stack.callback(DirectoryLock(data_dir).release)
+        store, store_id = stack.enter_context(run_pages.opened(runs_url))
+        if not store_id and any(record.run_id in contents.runs for record in contents.machine.runs):
+            raise ConfigError("the backup has detached runs, which need an SQLite file or PostgreSQL; change --runs")
+        spend = stack.enter_context(closing(SpendDatabase(data_dir)))
+        try:
+            file.seek(0)
+            for record in read_records(file.read):
+                if isinstance(record, SpendRows):
+                    _merge_spend(spend.connection(), record)
+                elif isinstance(record, RunPage) and record.run_id in contents.runs:
+                    run_pages.write_page(store, record)
+            spend.connection().execute("PRAGMA synchronous = FULL")
+            spend.connection().execute("PRAGMA wal_checkpoint")
+            _merge_revocations(data_dir / REVOKED_FILE, header.revoked)
+            if not (data_dir / PEERS_FILE).exists():
+                write_atomic(data_dir / PEERS_FILE, header.peers)
+        except (OSError, sqlite3.Error) as error:
+            raise StorageError(f"cannot restore into {data_dir} ({error}); fix that, and restore again") from None
+        if isinstance(store, SqlCopies):
+            _take_over_runs(contents, Copy(store_id, node_id), store.fences())
+        return Restored(node_id, *start_epoch(data_dir, header.mesh_id, node_id, contents.machine, header.term))
+
+
+def _merge_spend(database: sqlite3.Connection, record: SpendRows) -> None:
+    with database:
+        if record.table == "copies":
+            store_hourly(database, record.rows)
+        else:
+            own = database.execute("SELECT id FROM source").fetchone()
+            store_monthly(database, own[0] if own else "", record.rows)
+
+
+def _merge_revocations(path: Path, revoked: bytes) -> None:
+    if revoked:
+        lines = {*revoked.split(), *(path.read_bytes().split() if path.exists() else ())}
+        write_atomic(path, b"".join(line + b"\n" for line in sorted(lines)))
+
+
+def _take_over_runs(contents: Contents, copy: Copy, fences: dict[str, int]) -> None:
+    """Make the restored copy the only one of each detached run. The mesh adds a second one, and resumes the run."""
+    records = [
+        replace(
+            record,
+            copies=(copy,),
+            owner=copy.node,
+            status="queued" if record.status in ACTIVE else record.status,
+            epoch=max(record.epoch, fences.get(record.run_id, 0) >> 32) + RUN_EPOCH_GAP,
+            sequence=0,
+        )
+        if record.run_id in contents.runs
+        else record
+        for record in contents.machine.runs
+    ]
+    contents.machine.runs.restore(msgspec.msgpack.encode(records))

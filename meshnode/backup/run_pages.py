@@ -1,0 +1,107 @@
+"""Reads the runs of a store in bounded pages, and writes such pages to another store. All functions block.
+
+A page is one short transaction, so writers are never held up for long. A run only grows, and its description and
+checkpoint are read before its rows, so a copy of a run in progress is as valid as the run was after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing, contextmanager
+
+import msgspec
+
+from meshnode.backup.records import Cursor, RunPage
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.copies import PRUNED, Delta
+from meshnode.evaluation.store.runs import MESH, Run, Runs
+from meshnode.evaluation.store.sql_copies import PAGE_BYTES, SqlCopies
+
+LISTED = 1000
+FILE_PAGE_ROWS = 200
+
+_decode_delta = msgspec.msgpack.Decoder(Delta).decode
+
+
+@contextmanager
+def opened(url: str | None = None) -> Iterator[tuple[Runs, str]]:
+    """Open a store, and yield it with its id, which is empty if it cannot hold detached runs."""
+    url = url or default_url()
+    is_sql = url.startswith(("sqlite:///", "postgres"))
+    with closing(SqlCopies(url) if is_sql else open_runs(url)) as store:
+        yield store, store.prepare().id if isinstance(store, SqlCopies) else ""
+
+
+def list_runs(meshes: Collection[str], before: float | None) -> tuple[str, list[str], float | None]:
+    """Return the default store's id, the ids of some runs of these meshes, and the next `before`, if there are more."""
+    with opened() as (store, store_id):
+        runs = store.list_runs(limit=LISTED, before=before)
+    ids = [run.run_id for run in runs if run.settings.get(MESH, "") in meshes]
+    return store_id, ids, runs[-1].created if len(runs) == LISTED else None
+
+
+def read_pages(meshes: Collection[str], run_ids: Sequence[str], cursor: Cursor) -> tuple[list[RunPage], int]:
+    """Return the next pages of some runs, starting at a cursor in the first, and the number of runs that are done.
+
+    A run that was deleted meanwhile, or that belongs to another mesh, gets no last page.
+    """
+    pages: list[RunPage] = []
+    size = 0
+    with opened() as (store, _):
+        for done, run_id in enumerate(run_ids):
+            at: Cursor | None = ("history", -1) if done else cursor
+            try:
+                run = store.load_run(run_id)
+                while at is not None and run.settings.get(MESH, "") in meshes:
+                    if size >= PAGE_BYTES // 2:
+                        return pages, done
+                    pages.append(_read_page(store, run, at))
+                    at, size = pages[-1].next, size + len(pages[-1].delta) + len(pages[-1].run)
+            except InvalidInput:
+                continue
+    return pages, len(run_ids)
+
+
+def _read_page(store: Runs, run: Run, at: Cursor) -> RunPage:
+    run_id, (section, after) = run.run_id, at
+    if section == "history":
+        fence = store.fences(run_id).get(run_id) if isinstance(store, SqlCopies) else None
+        last = store.load_checkpoint(run_id)
+        delta = Delta(points=store.load_history(run_id), checkpoints=[last] if last else [])
+        following: Cursor = ("rows" if fence is None else "parts", -1)
+        return RunPage(run_id, msgspec.msgpack.encode(delta), following, msgspec.json.encode(run), fence)
+    if isinstance(store, SqlCopies):
+        delta = store.read_page(run_id, section, after)
+    else:
+        delta = Delta(rows=store.load_finished(run_id, after=after, limit=FILE_PAGE_ROWS))
+    if delta.last is not None:
+        return RunPage(run_id, msgspec.msgpack.encode(delta), (section, delta.last))
+    return RunPage(run_id, msgspec.msgpack.encode(delta), ("rows", -1) if section == "parts" else None)
+
+
+def decode_page(page: RunPage) -> tuple[Run | None, Delta]:
+    """Return a page's content. Raises msgspec.DecodeError."""
+    return msgspec.json.decode(page.run, type=Run) if page.run else None, _decode_delta(page.delta)
+
+
+def write_page(store: Runs, page: RunPage) -> None:
+    """Add a page to a store. Idempotent. Rows that the store has stay, and so does a run that it has seen end."""
+    run_id, (run, delta) = page.run_id, decode_page(page)
+    if run is not None and not _is_as_recent(store, run):
+        store.put_run(run, delta.points)
+        for checkpoint in delta.checkpoints:
+            store.checkpoint(run_id, checkpoint.step, checkpoint.state)
+    if delta.rows:
+        store.add_finished(run_id, delta.rows)
+    if isinstance(store, SqlCopies) and (page.fence is not None or delta.parts):
+        fence = store.fences(run_id).get(run_id, 0)
+        store.put_copy(run_id, max(page.fence or 0, 0 if fence == PRUNED else fence), delta.parts)
+
+
+def _is_as_recent(store: Runs, run: Run) -> bool:
+    try:
+        known = store.load_run(run.run_id)
+    except InvalidInput:
+        return False
+    return run.state == "running" or known.state == "done"
