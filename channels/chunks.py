@@ -158,6 +158,11 @@ class Chunks:
         """Whether any chunk is still queued, for any peer."""
         return any(lane.waiting_bytes for lane in self._lanes.values())
 
+    def is_sending(self, peer: str) -> bool:
+        """Whether any chunk for the peer is queued or unacknowledged."""
+        lane = self._lanes.get(peer)
+        return lane is not None and bool(lane.waiting_bytes or lane.in_flight)
+
     def window(self, peer: str) -> int:
         """Return the peer's current window, in chunks."""
         lane = self._lanes.get(peer)

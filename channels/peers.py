@@ -213,7 +213,8 @@ class Peers:
             if (peer.address, peer.key) == (address, key):
                 return peer
             # Close only outbound paths; inbound ones may already come from the new address.
-            self._close_paths(peer, f"{node_id} moved to {address}", [path for path in peer.paths if path.outbound])
+            obsolete = [path for path in peer.paths if path.outbound and not (path.expiring and peer.key == key)]
+            self._close_paths(peer, f"{node_id} moved to {address}", obsolete)
         peer.address, peer.key, peer.introduced = address, key, True
         peer.failures, peer.try_at, peer.used_at = 0, -math.inf, now
         return peer
@@ -253,7 +254,26 @@ class Peers:
     def open(self, peer: Peer, now: float) -> None:
         """Start connecting to a peer, unless it is connected, connecting, in backoff or has no address."""
         self._wake(peer, now)
-        if peer.path is None and peer.opening is None and peer.address and now >= peer.try_at:
+        if peer.path is None:
+            self._dial(peer, now)
+
+    def replace_path(self, peer: Peer, now: float, *, dial: bool) -> bool:
+        """Send on a path that is not expiring, dialling one if asked to. Returns False if there is none yet.
+
+        The old path stays open, so that nothing in flight is lost. Later packets may overtake it.
+        """
+        if peer.path is None or not peer.path.expiring:
+            return True
+        peer.paths.sort(key=lambda path: path.expiring)
+        if not peer.paths[0].expiring:
+            peer.path = peer.paths[0]
+            return True
+        if dial:
+            self._dial(peer, now)
+        return False
+
+    def _dial(self, peer: Peer, now: float) -> None:
+        if peer.opening is None and peer.address and now >= peer.try_at:
             try:
                 peer.opening = self._wire.connect(peer.id, peer.address, peer.key)
             except ChannelError as error:

@@ -211,7 +211,7 @@ class Router:
         """Send a request and iterate over its streamed response. Closing the iterator cancels the request."""
         stream_id = self._next_id()
         now = time.monotonic()
-        stream = Stream(stream_id, self._me, now + timeout_s, self._give_credit, self._close_stream)
+        stream = Stream(stream_id, command, self._me, now + timeout_s, self._give_credit, self._close_stream)
         try:
             to = self._admit(peer, len(body))
             if to.in_flight >= to.window:
@@ -277,6 +277,12 @@ class Router:
     def serving(self) -> list[str]:
         """The commands of the requests and streams that handlers are working on."""
         return [work.request.command for work in self._service.works.values() if work.request.command]
+
+    def in_flight_with(self, peer: str) -> list[str]:
+        """The commands of the unfinished requests to and from a peer. Our plain requests are listed as ""."""
+        served = [work.request.command for work in self._service.works.values() if work.peer.id == peer]
+        streams = [stream.command for stream in self._pending.streams.values() if stream.peer.id == peer]
+        return [*served, *streams, *("" for call in self._calls.values() if call[1].id == peer)]
 
     def has_unsent_chunks(self) -> bool:
         """Whether part of a large body is still queued; a later, small message would overtake it."""
@@ -397,6 +403,25 @@ class Router:
         """Remove a peer and close its inbound and outbound links."""
         if peer != self._me.id:
             self.peers.forget(peer, "it was dropped")
+
+    def expire_links(self, peer: str) -> None:
+        """Mark the links to a peer for `replace_link`. Until then they survive a change of its address."""
+        if (known := self.peers.get(peer)) is not None:
+            for path in filter(None, [*known.paths, known.opening]):
+                path.expiring = True
+
+    def replace_link(self, peer: str, *, dial: bool) -> bool:
+        """Move from an expiring link to a new one without failing any request. Repeat the call until it returns True.
+
+        One of the two sides must `dial`.
+        """
+        known = self.peers.get(peer)
+        if known is None:
+            return True
+        if known.path is not None and known.path.expiring and self.chunks.is_sending(peer):
+            return False  # chunks must not overtake each other
+        self._alarm.set()
+        return self.peers.replace_path(known, time.monotonic(), dial=dial)
 
     def on_frequent_peer(self, callback: Callable[[str], None] | None) -> None:
         """Call `callback(peer)` when a direct link to a peer would pay off; None stops that."""

@@ -22,12 +22,14 @@ class Stream:
     def __init__(
         self,
         stream_id: int,
+        command: str,
         peer: Peer,
         deadline: float,
         on_credit: Callable[[Stream, int], None],
         on_close: Callable[[Stream], None],
     ) -> None:
         self.id = stream_id
+        self.command = command
         self.peer = peer
         self.deadline = deadline
         self._on_credit = on_credit

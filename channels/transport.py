@@ -103,6 +103,18 @@ class Channel(Protocol):
         """The commands of the requests and streams that handlers are working on."""
         ...
 
+    def in_flight_with(self, peer: str) -> list[str]:
+        """The commands of the unfinished requests to and from a peer. Our plain requests are listed as ""."""
+        ...
+
+    def expire_links(self, peer: str) -> None:
+        """Mark the links to a peer for `replace_link`. Until then they survive a change of its address."""
+        ...
+
+    def replace_link(self, peer: str, *, dial: bool) -> bool:
+        """Move from an expiring link to a new one without failing any request. Repeat until it returns True."""
+        ...
+
     def has_unsent_chunks(self) -> bool:
         """Whether part of a large body is still queued, so that a later small message would overtake it."""
         ...

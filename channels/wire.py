@@ -19,7 +19,7 @@ class Path:
     `link` is the wire's handle for the connection. A path is never reused after it goes down.
     """
 
-    __slots__ = ("address", "link", "opened_at", "outbound", "owner", "peer", "persistent", "source", "up")
+    __slots__ = ("address", "expiring", "link", "opened_at", "outbound", "owner", "peer", "persistent", "source", "up")
 
     def __init__(self, peer: str, link: Any, *, outbound: bool, address: str, opened_at: float) -> None:
         self.peer = peer
@@ -30,6 +30,7 @@ class Path:
         self.opened_at = opened_at
         self.owner: Any = None  # the channel's record of the peer
         self.persistent = False  # stays open while idle
+        self.expiring = False  # its route is about to close, but still works
         self.source = -1  # the connection's file descriptor, if it has one
 
 

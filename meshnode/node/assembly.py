@@ -45,6 +45,7 @@ from meshnode.node.job_site import job_site
 from meshnode.node.listeners import BoundSockets, bind, record_of
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.membership_log import MembershipLog
+from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
@@ -137,6 +138,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             secured=secured,
             work=work,
             network=bound.network,
+            relay_handover=RelayHandover(self.mesh, bound.network, bound.channels["inference"]),
             membership=membership,
             former_mesh=self.former_mesh,
             events=events,

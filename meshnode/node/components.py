@@ -23,6 +23,7 @@ from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
 from meshnode.node.former_mesh import FormerMesh, holds_only_configuration
 from meshnode.node.reconnect import invite_departed, retry_seeds
+from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
@@ -54,6 +55,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     secured: MeshSecurity | None  # None: this mesh has no key
     work: TaskService
     network: RelayNetwork
+    relay_handover: RelayHandover
     membership: Membership
     former_mesh: FormerMesh
     events: NodeEvents

@@ -48,7 +48,7 @@ class Drain:
         self._channels = [parts.channels[name] for name in parts.channels.addresses]
 
     async def run(self, timeout_s: float) -> None:
-        """Return when no work is left, or log a warning after `timeout_s`."""
+        """Return when no work is left, here or relayed for others, or log a warning after `timeout_s`."""
         parts = self._parts
         if parts.config.role == "client" and not parts.models.own:
             return  # a client without models serves no peers
@@ -58,8 +58,10 @@ class Drain:
         parts.models.withdraw(self._is_from_running_task)
         if in_flight := self._in_flight():
             log.info("draining before leaving the mesh", requests=in_flight, timeout_s=timeout_s)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_s
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout_at(deadline):
                 await _wait_while(lambda: self._requests(tools=False) or parts.detached.ownership.progress)
                 self._dispatch.admit = self._admission.stopping
                 await _wait_while(self._in_flight)
@@ -68,6 +70,7 @@ class Drain:
             self._dispatch.admit = self._admission.stopping
             log.warning("drain timed out; raise drain_timeout_s to let all requests finish", requests=self._in_flight())
         await self._flush()
+        await parts.relay_handover.drain(max(deadline - clock(), parts.config.leave_timeout_s))
 
     def _requests(self, *, tools: bool = True) -> int:
         commands = (command for channel in self._channels for command in channel.serving())

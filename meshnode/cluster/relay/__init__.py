@@ -18,6 +18,8 @@ Security. The mesh key seals every request to a relay (`protocol`), and authenti
 datagram (`server`). Datagrams and CURVE connections stay encrypted and authenticated end to end, so a relay can drop
 traffic, but it cannot read a channel or forge its sender. It connects only to the advertised addresses of members.
 
+Stopping. A relay asks its members to move, or to finish their work, before it closes (`node.relay_handover`).
+
 Limits. The relay buffers 64 KiB per tunnel and direction, and stops reading when the receiver is slow. It drops
 datagrams for a session that is not being read.
 

@@ -99,6 +99,12 @@ class AddressMonitor:
         self._membership.advertise(route.address, channels, outbound_only=True)
         self._membership.reconnect(route.member)
 
+    async def change_relay(self, endpoint: str) -> None:
+        """Attach to another relay, unless this node has become reachable. Open tunnels stay. Raises OSError."""
+        async with self._switching:
+            if self._uplink.is_active:
+                await self._uplink.attach(endpoint)
+
     def correct_address(self, source: str) -> bool:
         """Advertise the interface that routes to a joiner, unless a member uses the current address.
 

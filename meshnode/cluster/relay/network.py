@@ -102,6 +102,15 @@ class RelayNetwork:
         problem = f"this node is outbound-only and reaches no relay: {self._uplink.problem or 'connecting'}"
         return {"status": "degraded", "outbound_only": self.monitor.reason, "problem": problem}
 
+    def stop_relaying(self) -> list[str]:
+        """Accept no more members, and return the node ids of the attached ones."""
+        self._relay.is_stopping = True
+        return self._relay.attached()
+
+    async def find_relay(self) -> str:
+        """Return the endpoint of a member that would relay for this node. Raises OSError."""
+        return await self._uplink.find_relay()
+
     # Gossip.
 
     async def open(self) -> None:

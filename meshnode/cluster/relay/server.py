@@ -90,6 +90,7 @@ class Relay:
         self._unauthenticated = 0
         self.tunnels = 0
         self.is_available = True
+        self.is_stopping = False
 
     def attached(self) -> list[str]:
         """Return the node ids of the members that have a session here."""
@@ -205,8 +206,9 @@ class Relay:
 
     def _respond_to_join(self, request: JoinRequest) -> JoinResponse | JoinRejection:
         response = self._membership.respond_to_join(request)
-        if isinstance(response, JoinResponse) and not self.is_available:
-            return JoinRejection(request.nonce, self._node_id, "it is looking for a relay itself", retry=True)
+        if isinstance(response, JoinResponse) and (self.is_stopping or not self.is_available):
+            reason = "it is stopping" if self.is_stopping else "it is looking for a relay itself"
+            return JoinRejection(request.nonce, self._node_id, reason, retry=True)
         return response
 
     async def _attach(self, connection: socket.socket, request: Attach, source: str) -> None:
