@@ -35,13 +35,13 @@ def why_not_ready(node: ServedNode) -> str | None:
 def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Derive the `consensus` and `storage` components from the node's status.
 
-    consensus is degraded while there is no leader, a voter is down, or this node cannot vote because it lost its log.
+    consensus is degraded while there is no leader, a voter is down, or this node has lost its log or leader link.
     The leader also lists voters that lost theirs, with the Unix time of detection. storage is failed after a log write
     error, degraded while an fsync hangs, and off without a disk; `repaired` describes log damage found at startup.
     """
     log: Mapping[str, Any] = status.get("log") or {}
     has_leader, down = status.get("leader") is not None, status.get("voters_down")
-    is_healthy = has_leader and not down and not log.get("has_forgotten")
+    is_healthy = has_leader and not (down or status.get("leader_unreachable") or log.get("has_forgotten"))
     consensus = {
         "status": "ok" if is_healthy else "degraded",
         "leader": status.get("leader"),
@@ -52,6 +52,11 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     if has_leader and down:
         consensus["problem"] = (
             f"{status['durability']}; restart {', '.join(down)}, add a server, or use `meshnode raft remove`"
+        )
+    if status.get("leader_unreachable"):
+        consensus["problem"] = (
+            "this node cannot reach the leader, so its writes depend on other nodes; check the link with "
+            "`meshnode doctor`"
         )
     if log.get("has_forgotten"):
         consensus["problem"] = "this node has lost its log, and cannot vote until the leader readmits it"

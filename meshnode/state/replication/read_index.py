@@ -64,7 +64,8 @@ class ReadIndexLookup:
             # Otherwise send a Barrier to the feed source, which makes it flush.
         elif not self._directory.known:
             await self._directory.locate()
-        sources = self._directory.sources()[:3]
+        # The leader comes last if it has just failed to respond, because the link to it may be broken.
+        sources = sorted(self._directory.sources()[:3], key=lambda node: node == leader and not index)
         if source is not None:
             sources.insert(0, source)
         for source in sources:

@@ -1,8 +1,8 @@
-"""Detects that this replica was removed from the configuration while offline.
+"""Detects that the mesh has a leader that this replica does not hear: it was removed while offline, or is cut off.
 
 Raft sends nothing to a removed node, so a leaderless replica polls its peers. Safety does not depend on the result: a
-node that considers itself replaced follows the change feed and starts no elections, but still votes and accepts
-entries, so a leader corrects any mistake.
+detached node follows the change feed and, if removed, starts no elections. It still votes and accepts entries, so a
+leader corrects any mistake.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_QUERIED = 8
 
 
 class ReplacementDetector:
-    """Polls the peers in `others()`. Calls `found(located)` if this node was replaced, and `back()` if that ends."""
+    """Polls the peers in `others()`. Calls `found(located)` if this node is detached, and `back()` if that ends."""
 
     def __init__(
         self,
@@ -42,13 +42,18 @@ class ReplacementDetector:
         self._found = found
         self._back = back
         self._wakeup = asyncio.Event()
-        self.is_replaced = False
+        self.is_detached = False  # replaced, or cut off from the leader
 
     def changed(self) -> None:
         """Handle a possible change of leader or configuration."""
         self._wakeup.set()
-        if self.is_replaced and not self._is_lost:
-            self._set(is_replaced=False)
+        if self.is_detached and not self._is_lost:
+            self._set(None)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node is still a replica, but only the others hear the leader."""
+        return self.is_detached and not self._replica.is_aside
 
     async def run(self) -> None:
         """Poll peers whenever this replica has no leader, until cancelled."""
@@ -57,11 +62,11 @@ class ReplacementDetector:
             if not self._is_lost:
                 await self._wakeup.wait()
                 continue
-            await asyncio.sleep(POLL_INTERVAL_S if self.is_replaced else POLL_AFTER_S)
+            await asyncio.sleep(POLL_INTERVAL_S if self.is_detached else POLL_AFTER_S)
             located = await self._query_peers() if self._is_lost else None
             if self._is_lost:
-                self._set(is_replaced=located is not None)
-            if located is not None and self.is_replaced:
+                self._set(located)
+            if located is not None and self.is_detached:
                 self._found(located)
 
     @property
@@ -70,17 +75,20 @@ class ReplacementDetector:
         replica = self._replica
         return replica.core.leader is None and self._mesh.me.node_id in replica.configuration.members
 
-    def _set(self, *, is_replaced: bool) -> None:
-        if is_replaced == self.is_replaced:
+    def _set(self, located: RaftView | None) -> None:
+        is_replaced = located is not None and self._mesh.me.node_id not in (*located.voters, *located.learners)
+        if (located is not None, is_replaced) == (self.is_detached, self._replica.is_aside):
             return
-        self.is_replaced = self._replica.is_aside = is_replaced
+        self.is_detached, self._replica.is_aside = located is not None, is_replaced
         if is_replaced:
             log.warning("this node was replaced while offline; following the current replicas")
+        elif self.is_detached:
+            log.warning("the leader does not reach this node; following the other replicas")
         else:
             self._back()
 
     async def _query_peers(self) -> RaftView | None:
-        """Return the view of an up-to-date replica with a leader, if its configuration excludes this node."""
+        """Return the view of an up-to-date replica that has another node as its leader."""
         me, waiting, queried = self._mesh.me.node_id, list(self._others()), set[str]()
         while waiting and len(queried) < MAX_QUERIED:
             source = waiting.pop(0)
@@ -94,6 +102,6 @@ class ReplacementDetector:
             replicas = {*located.voters, *located.learners} - {me}
             if source not in replicas:
                 waiting = [*sorted(replicas), *waiting]  # not a replica, so not authoritative
-            elif located.leader is not None and located.commit_index >= self._replica.core.state.history.index:
-                return None if me in (*located.voters, *located.learners) else located
+            elif located.leader not in (None, me) and located.commit_index >= self._replica.core.state.history.index:
+                return located if source != located.leader or me not in (*located.voters, *located.learners) else None
         return None

@@ -34,6 +34,7 @@ from meshnode.state.replication.commands import MachineCommandCodec
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.handover import retire, step_down
 from meshnode.state.replication.history import MachineHistory
+from meshnode.state.replication.leader_route import ForwardProposal, LeaderRoute
 from meshnode.state.replication.linearizable_reads import ReadBarriers, ReadIndexRequests, failed, no_wait
 from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import (
@@ -47,10 +48,8 @@ from meshnode.state.replication.messages import (
     NewEpoch,
     Propose,
     Proposed,
-    RaftAdminRequest,
     RaftView,
     Replicas,
-    Retire,
     SendOneWay,
     Submit,
     Submitted,
@@ -127,7 +126,10 @@ class Replication:
             send_one_way=send,
             applied=self._on_own_applied,
         )
-        self._submission.outage = self._outage
+        self._route = LeaderRoute(
+            mesh, self._directory, is_linked=is_linked, leader=self._current_leader, propose_here=self._propose_here
+        )
+        self._submission.outage, self._submission.request_leader = self._outage, self._route.propose
         self._read_requests = ReadIndexRequests(send)
         self._barriers = ReadBarriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
         self.freshness = Freshness(self.follow, self._outage)
@@ -267,8 +269,10 @@ class Replication:
         voters = self.status().voters
         members = self._directory.diagnosis.members(voters)
         unresponsive = self._voter_manager.unresponsive_voters() if self._voter_manager is not None else set()
+        is_cut_off = self._replacement is not None and self._replacement.is_cut_off
         return {
-            **describe_tolerance(members, voters, unresponsive),
+            **describe_tolerance(members, voters, {self._mesh.me.node_id} if is_cut_off else unresponsive),
+            "leader_unreachable": self._has_leader and (is_cut_off or self._route.is_detouring(self.leader)),
             "votes": describe_votes(members, voters, self._target, self.machine.format),
         }
 
@@ -394,12 +398,11 @@ class Replication:
     def serve(self) -> None:
         """Register the handlers for peer requests."""
         self._mesh.serve(Propose, self._answer_propose)
+        self._mesh.serve(ForwardProposal, self._route.answer_forward)
         self._mesh.serve(LocateLeader, lambda _message, _caller: self.status())
         self._mesh.serve(Barrier, self._answer_barrier)
         self._mesh.serve(Follow, self._answer_follow)
         self._mesh.serve(NewEpoch, self._answer_new_epoch)
-        self._mesh.serve(Retire, self._answer_retire)
-        self._mesh.serve(RaftAdminRequest, self._answer_steer)
 
     async def _answer_propose(self, message: Propose, caller: Caller) -> Proposed:
         answer = await self._propose_here(message.entries)
@@ -426,22 +429,11 @@ class Replication:
             raise Unreachable("this node is starting; retry")
         self._replica.learn_epoch(message.epoch)
 
-    async def _answer_retire(self, _message: Retire, caller: Caller) -> bool:
-        if self._replica is None or self._voter_manager is None or not self._replica.leads:
-            return False
-        return await self._voter_manager.remove_node(caller.peer)
-
-    async def _answer_steer(self, message: RaftAdminRequest, _caller: Caller) -> bool:
-        if self._replica is None or self._voter_manager is None or not self._replica.leads:
-            raise NoLeader("this node is no longer the leader; retry", retry_after_s=0.2)
-        await self._voter_manager.steer(message.op, message.node)
-        return True
-
     # Internals.
 
     @property
     def _is_member(self) -> bool:
-        if self._replica is None or (self._replacement is not None and self._replacement.is_replaced):
+        if self._replica is None or (self._replacement is not None and self._replacement.is_detached):
             return False
         return self._mesh.me.node_id in self._replica.configuration.members
 

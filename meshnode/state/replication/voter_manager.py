@@ -13,7 +13,8 @@ from consensus.errors import Refused
 from consensus.machines import formats
 from consensus.raft.configuration import Configuration
 from meshnode.errors import InvalidInput, NoLeader
-from meshnode.mesh import MemberChange, Mesh
+from meshnode.mesh import Caller, MemberChange, Mesh
+from meshnode.state.replication.messages import RaftAdminRequest, Retire
 from meshnode.state.replication.replica import TICK_S, Replica
 from meshnode.state.replication.steadiness import best_rank, keeps_vote, rank
 from meshnode.state.replication.voter_policy import next_configuration
@@ -41,6 +42,17 @@ class VoterManager:
         self._retiring_since = 0  # the core's tick at which this leader began to leave
         self._wakeup = asyncio.Event()  # a member or the leader changed
         replica.supported_format = self.supported_format
+        mesh.serve(Retire, self._answer_retire)
+        mesh.serve(RaftAdminRequest, self._answer_steer)
+
+    async def _answer_retire(self, _message: Retire, caller: Caller) -> bool:
+        return self._replica.leads and await self.remove_node(caller.peer)
+
+    async def _answer_steer(self, message: RaftAdminRequest, _caller: Caller) -> bool:
+        if not self._replica.leads:
+            raise NoLeader("this node is no longer the leader; retry", retry_after_s=0.2)
+        await self.steer(message.op, message.node)
+        return True
 
     def changed(self) -> None:
         """Handle a possible leader change."""

@@ -84,6 +84,7 @@ MIN_BATCH_FILL = 0.75  # while a batch is in flight, send the next once it is th
 WINDOW = 4000  # outstanding commands per session; the session table holds 4096
 WAITING = 100_000
 
+RequestLeader = Callable[[str, list[bytes]], Awaitable[Proposed]]
 _ANSWERS = {bytes}
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Submitted).decode
@@ -115,6 +116,7 @@ class WriteSubmitter(Generic[C, T]):
         applied: Callable[[int, list[bytes]], None],
     ) -> None:
         self._mesh = mesh
+        self.request_leader: RequestLeader = lambda to, entries: mesh.request(to, Propose(entries), timeout_s=TRY_S)
         self._commands = commands
         self._send = send_one_way
         self._applied = applied
@@ -313,9 +315,7 @@ class WriteSubmitter(Generic[C, T]):
         flight.task.add_done_callback(lambda task: self._on_request_done(number, task))
 
     async def _request(self, leader: str, entries: list[bytes]) -> Proposed:
-        if leader == self._me:
-            return await self._propose(entries)
-        return await self._mesh.request(leader, Propose(entries), timeout_s=TRY_S)
+        return await (self._propose(entries) if leader == self._me else self.request_leader(leader, entries))
 
     # Responses.
 

@@ -106,7 +106,7 @@ class Node:
             if not host.incarnation:
                 continue
             before = self._seen.get(name)
-            if self._nodes.reach(self, name) is not None:
+            if self._nodes.reach(self, name) is not None or {self.name, name} in self._nodes.cut_links:
                 self._gone_since.pop(name, None)
                 after = host.member("alive", host.incarnation)
             elif name in self._nodes.forgotten:
@@ -223,6 +223,7 @@ class Nodes:
         self.rng = rng
         self.cut: set[str] = set()
         self.forgotten: set[str] = set()
+        self.cut_links: set[frozenset[str]] = set()  # gossip gets around these
         self.homes = {name: PersistentHost(rng, name) for name in (f"n{number}" for number in range(1, count + 1))}
         self._arrivals: dict[tuple[str, str], float] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -263,7 +264,7 @@ class Nodes:
         """The node of that name, if `source` lives and reaches it."""
         if self.homes[source.name].node is not source or (source.name != target and self.cut & {source.name, target}):
             return None
-        return self.homes[target].node
+        return None if {source.name, target} in self.cut_links else self.homes[target].node
 
     async def network_delay(self) -> None:
         await asyncio.sleep(self.rng.uniform(0.0005, 0.002))

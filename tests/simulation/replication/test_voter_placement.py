@@ -47,6 +47,7 @@ class Site(World):
             await asyncio.sleep(self.rng.choice((0, 3)))
             await self.nodes.start(name)
         faults = [
+            self.link_to_leader_fails,
             self.night,
             self.jobs_end,
             self.server_reboots,
@@ -100,6 +101,19 @@ class Site(World):
             await asyncio.sleep(self.rng.choice((0, 1, 15)))
             await self.write(self.servers[0], "at night")
         self.nodes.cut.clear()
+
+    async def link_to_leader_fails(self) -> None:
+        leader = self.node(self.servers[0]).state.leader
+        name = self.rng.choice([name for name in self.nodes.homes if name != leader])
+        self.nodes.cut_links.add(frozenset((name, leader)))
+        await asyncio.sleep(self.rng.choice((0, 15)))
+        await self.write(name, "without a link to the leader")
+        await self.write(leader, "as the leader")
+        node = self.node(name)
+        check(await node.variables.get("x", consistency="linearizable") == self.written, name, "reads the last write")
+        check(node.state.describe_voters()["leader_unreachable"], name, "reports the missing link")
+        self.nodes.cut_links.clear()
+        await self.until(lambda: not node.state.describe_voters()["leader_unreachable"], "the report to end")
 
     async def jobs_end(self) -> None:
         for name in (gone := self.others + self.servers[2:]):
