@@ -38,7 +38,10 @@ Examples = Iterable[Mapping[str, Any]]
     "--strategy",
     metavar="S",
     default="random",
-    help="random, bootstrap, beam, genetic, or one that you have installed.",
+    help="random, bootstrap, beam, genetic, gepa, or one that you have installed.",
+)
+@click.option(
+    "--reflection-model", metavar="NAME", help="The mesh model that writes instructions for gepa [the program's]."
 )
 @click.option("--option", "options", metavar="K=V", multiple=True, help="An option for the strategy.")
 @click.option(
@@ -124,6 +127,7 @@ def optimize(
     test_share: float | None,
     race: bool | None,
     options: tuple[str, ...],
+    reflection_model: str | None,
     instructions: Path | None,
     vary: tuple[str, ...],
     models: tuple[str, ...],
@@ -167,7 +171,7 @@ def optimize(
         "test_share": test_share,
         "race": race,
     }
-    newer |= {"models": list(models) or None, "target": target}
+    newer |= {"models": list(models) or None, "target": target, "reflection_model": reflection_model}
     settings |= {name: value for name, value in newer.items() if value is not None}
     settings |= {
         "metric": metric,

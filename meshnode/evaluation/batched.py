@@ -58,7 +58,7 @@ class BatchedEvaluation:
             return
         journal, rows = RunJournal(self._run, self._trial), []
         try:
-            async for row, digest in journal.rows():
+            async for row, digest in journal.rows(with_accounts=self._settings.traced):
                 if row.error is None or is_final or not (self._settings.retry_failed or row.error.is_provisional):
                     rows.append(self._compact(row))
                 else:
@@ -85,6 +85,7 @@ class BatchedEvaluation:
             replace(self._settings, lane=lane, keep_results=False, seed=self._settings.seed + missing[0]),
             on_row=lambda row: rows.append(self._compact(replace(row, index=missing[row.index]))),
             on_progress=on_progress,
+            local=self._settings.local,
             run=_Unsaved() if self._run is None else _BatchJournal(self._run, self._trial, missing, self._to_retry),
         )
         try:
@@ -168,7 +169,8 @@ class _BatchJournal(RunJournal):
         self._indexes = indexes
         self._stored = stored
 
-    async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
+    async def rows(self, *, with_accounts: bool = False) -> AsyncIterator[tuple[Row, bytes]]:
+        del with_accounts  # these rows run again
         for position, index in enumerate(self._indexes):
             if (stored := self._stored.get(index)) is not None:
                 yield replace(stored[0], index=position), stored[1]

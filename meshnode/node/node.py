@@ -496,7 +496,8 @@ class Node:
         request = optimisation_request(program, await self._completed(program, options))
         with self._run_scope(f"optimize {program}"):
             mesh = await self._mesh_for_run(program)
-            return await run_optimisation(mesh, program, examples, request, Pins(self.mesh, self.variables))
+            pins = Pins(self.mesh, self.variables)
+            return await run_optimisation(mesh, program, examples, request, pins, self.models.ask)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""

@@ -2,6 +2,7 @@
 
     search_space, mutation   the states that may be tried; sampling, mutation and crossover
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
+    reflective               the strategy gepa, which writes instructions
     state_precheck           checks whether a program accepts demos and instructions
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules

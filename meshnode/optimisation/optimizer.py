@@ -30,10 +30,13 @@ from meshnode.evaluation.racing import Race, Rule, drop_trailing, score_all, shu
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.evaluation.store.trial_rows import TEST_TRIALS
 from meshnode.mesh import Mesh
+from meshnode.models.request_types import Backend
 from meshnode.optimisation import held_out, trial_progress
 from meshnode.optimisation.cost_rules import cheapest_on_target, drop_dominated
 from meshnode.optimisation.history import History
 from meshnode.optimisation.options import OptimizeOptions
+from meshnode.optimisation.reflective.side_runs import SideRuns
+from meshnode.optimisation.reflective.strategy import Gepa
 from meshnode.optimisation.request import OptimisationRequest, PreparedSearch, optimisation_request, prepare
 from meshnode.optimisation.reserve import Reserve, detached_budget
 from meshnode.optimisation.results import (
@@ -62,9 +65,14 @@ async def optimize(
 
 
 async def run_optimisation(
-    mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
+    mesh: Mesh,
+    program: str,
+    examples: Examples,
+    request: OptimisationRequest,
+    pins: Pins | None,
+    models: Backend | None = None,
 ) -> OptimisationResult:
-    """Prepare a request, open its run, and try the candidates that have no score yet."""
+    """Prepare a request, open its run, and try the candidates that have no score yet. models: sends reflections."""
     search = await prepare(mesh, program, examples, request, pins)
     async with open_run(request, search.run) as run:
         history = None if run is None else await asyncio.to_thread(History, run, request.checkpoint_every)
@@ -73,7 +81,7 @@ async def run_optimisation(
         pinned = (search.run.settings if run is None else run.run.settings).get(PINNED)
         if pins and request.pin_variables and pinned is None:
             pinned = await pins.variables()
-        result = await Optimizer(mesh, program, search, request, run, history, pinned).run()
+        result = await Optimizer(mesh, program, search, request, run, history, pinned).run(models)
     if run is not None and run.save_error:
         return replace(result, run=None, save_error=run.save_error)
     return result
@@ -113,10 +121,13 @@ class Optimizer:
         self._started, self._reported_at = self._clock(), -math.inf
         self.done: dict[int, Trial] = {}
 
-    async def run(self) -> OptimisationResult:
+    async def run(self, models: Backend | None = None) -> OptimisationResult:
         """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
         state: Any = "failed"
         token = scored_run.set(self._run_id)  # the tasks of its evaluations and the metric's threads copy the context
+        if isinstance(self._strategy, Gepa):
+            context = self._mesh, self._program, self._request, self._runner
+            self._strategy.attach(SideRuns(*context, models, self._require_funds, self._reserve.budget_usd is not None))
         try:
             async with within_budget(self._mesh, self._run_id, self._request.budget_usd):
                 for phase in (self._search, self._test_best):
@@ -132,6 +143,8 @@ class Optimizer:
             raise
         finally:
             scored_run.reset(token)
+            if isinstance(self._strategy, Gepa):
+                self._strategy.close()
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
                 done = self._trials() if 0 in self.done else []
@@ -139,6 +152,13 @@ class Optimizer:
         if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
             raise stop
         return self._result()
+
+    def _require_funds(self, rows: int, usd: float) -> None:
+        """Raise BudgetUsedUp unless a further trial and the test are affordable after these rows and dollars."""
+        spent, prices = self._runner.spent, [] if self._best_rows is None else [self._best_rows]
+        after = None if spent is None else replace(spent, usd=spent.usd + usd)
+        if not self._reserve.allows(rows + len(self._order), 0, after, prices, None):
+            raise self._reserve.error()
 
     def _is_own(self, error: BudgetUsedUp) -> bool:
         """Whether the run's own budget ended it, and there is a result."""

@@ -22,6 +22,7 @@ class OptimisationOptions(RunOptions, total=False):
     """The options of every optimisation. Once `budget_usd` is reached, the best state so far is the result.
 
     strategy: the name of a search strategy. options: passed to it.
+    reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
     max_trials: the number of candidates to try, including the base. budget: an alias of it.
     train: labelled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
     test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
@@ -41,6 +42,7 @@ class OptimisationOptions(RunOptions, total=False):
     """
 
     strategy: str
+    reflection_model: str | None
     options: Mapping[str, Any]
     max_trials: Annotated[int, INTEGER]
     budget: Annotated[int, INTEGER]

@@ -13,6 +13,7 @@ from importlib.metadata import entry_points
 from typing import Any, TypeAlias
 
 from meshnode.errors import AppError, InvalidInput
+from meshnode.optimisation.reflective.strategy import Gepa
 from meshnode.optimisation.search_space import Space
 from meshnode.optimisation.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 
@@ -20,7 +21,13 @@ from meshnode.optimisation.strategies import Beam, Bootstrap, Genetic, RandomSea
 Factory: TypeAlias = Callable[..., Strategy]
 
 GROUP = "meshnode.strategies"
-_known: dict[str, Factory] = {"random": RandomSearch, "bootstrap": Bootstrap, "beam": Beam, "genetic": Genetic}
+_known: dict[str, Factory] = {
+    "random": RandomSearch,
+    "bootstrap": Bootstrap,
+    "beam": Beam,
+    "genetic": Genetic,
+    "gepa": Gepa,
+}
 
 
 def register(name: str, factory: Factory) -> None:

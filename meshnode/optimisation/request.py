@@ -31,6 +31,8 @@ from meshnode.optimisation.finite import MAX_FIELD, WithoutRepeats, size_of
 from meshnode.optimisation.held_out import Example, split_off, unseen
 from meshnode.optimisation.history import KIND, VERSION
 from meshnode.optimisation.options import OptimizeOptions
+from meshnode.optimisation.reflective.precheck import check_reflection
+from meshnode.optimisation.reflective.strategy import Gepa
 from meshnode.optimisation.results import OptimisationProgress
 from meshnode.optimisation.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
 from meshnode.optimisation.state_precheck import check_candidates, check_models, takes_state
@@ -88,6 +90,10 @@ def optimisation_request(program: str, options: Mapping[str, Any]) -> Optimisati
     fields["variables"] = by_name(fields.get("variables"))
     if fields.get("base") is not None:
         fields["base"] = _as_json(state_as_object(fields["base"]))
+    if (reflection_model := fields.pop("reflection_model", None)) is not None:
+        if fields.get("strategy") != "gepa":
+            raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
+        fields["options"] = {**fields.get("options", {}), "reflection_model": reflection_model}
     request = OptimisationRequest(**fields)
     if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
@@ -142,7 +148,8 @@ async def prepare(
         train, max_demos, instructions = None, 0, ()
     if isinstance(request.run, str):
         version = await stored_version(request.run, request.runs)
-    scored, training, test = await _divide(scored, train, max_demos, request, version)
+    reflects = request.strategy == "gepa"
+    scored, training, test = await _divide(scored, train, max_demos > 0 or reflects, request, version)
     has_groups = version > 1 and max_demos > 0 and bool(training)
     space = Space(
         base=dict(base),
@@ -156,7 +163,7 @@ async def prepare(
         models=models,
         target=request.target,
     )
-    if not space.axes:
+    if not space.axes and not reflects:
         raise InvalidInput(
             "nothing to optimise: allow demos (max_demos), or give instructions, variables or models to try"
         )
@@ -166,6 +173,10 @@ async def prepare(
         with suppress(TimeoutError):
             async with asyncio.timeout(check_s):
                 await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
+    if isinstance(strategy, Gepa):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(check_s):
+                await check_reflection(mesh, program, space, request, strategy.reflection_model)
     max_trials = request.max_trials
     identity = {**_resume_settings(request, space), "examples": _digest(scored), "train": _digest(training)}
     if version > 1:
@@ -181,10 +192,10 @@ async def prepare(
 
 
 async def _divide(
-    examples: list[Example], train: Examples | None, max_demos: int, request: OptimisationRequest, version: int
+    examples: list[Example], train: Examples | None, needs_train: bool, request: OptimisationRequest, version: int
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Return the scoring set, the demo source and the test set."""
-    is_halved = train is None and max_demos > 0
+    is_halved = train is None and needs_train
     scored, training = (
         _split(examples, request.seed) if is_halved else (examples, [] if train is None else await read_all(train))
     )

@@ -85,12 +85,14 @@ class Candidate(msgspec.Struct, frozen=True):
     """A state to try. `parents` are the trials it was derived from, and `note` says how.
 
     collect: indices into the space's demos. If set, the candidate collects demos from these instead of being scored.
+    original_instructions: those that the search started from, if the strategy has rewritten them.
     """
 
     state: dict[str, Any]
     parents: tuple[int, ...] = ()
     note: str = ""
     collect: tuple[int, ...] = ()
+    original_instructions: str | dict[str, str] | None = None
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):

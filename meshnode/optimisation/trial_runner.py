@@ -57,7 +57,7 @@ class TrialRunner:
             GoodExamples
         )  # by model: each has its outages
         self._conditions = Conditions()
-        self._open: dict[BatchedEvaluation, State] = {}
+        self._open: dict[BatchedEvaluation, State | None] = {}  # None: it does not run the program
         self._evaluated = 0
 
     def settings(self, state: State, seed: int) -> Settings:
@@ -85,26 +85,35 @@ class TrialRunner:
         )
 
     async def open(
-        self, slot: int, state: State, examples: Sequence[Mapping[str, Any]], *, is_final: bool = False, **changes: Any
+        self,
+        slot: int,
+        state: State,
+        examples: Sequence[Mapping[str, Any]],
+        *,
+        is_final: bool = False,
+        is_program: bool = True,
+        **changes: Any,
     ) -> BatchedEvaluation:
         """Return a state's evaluation with its stored rows; `close` it afterwards.
 
         slot: the trial number under which its rows are stored. is_final: see `BatchedEvaluation.load`.
-        changes: to its settings.
+        is_program: False if its rows are not program runs. changes: to its settings.
         """
         settings = msgspec.structs.replace(self.settings(state, slot), **changes)
         evaluation = BatchedEvaluation(self._mesh, self._program, examples, settings, self._run, slot)
         await evaluation.load(is_final=is_final)
         good = next((examples[row.index] for row in evaluation.rows.values() if row.error is None), None)
-        if good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):
+        if is_program and good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):
             good_examples.append(GoodExample(good, pack(dict(good)), split_model(settings.state)[0], None))
         evaluation.on_change.append(lambda: self._changed(evaluation))
-        self._open[evaluation] = state
+        self._open[evaluation] = state if is_program else None
         return evaluation
 
     def close(self, evaluation: BatchedEvaluation) -> None:
         """Record an evaluation's conditions, except the variables that its state sets."""
-        own = self._open.pop(evaluation).get("variables") or ()
+        if (state := self._open.pop(evaluation)) is None:
+            return
+        own = state.get("variables") or ()
         self._evaluated += evaluation.evaluated
         for row in evaluation.rows.values():
             facts = (UNRECORDED,) if row.facts is None else row.facts
@@ -125,8 +134,9 @@ class TrialRunner:
     @property
     def evaluated(self) -> int:
         """The program runs so far, excluding resumed ones."""
-        running = (batch.done for one in self._open for batch in one.running.values())
-        return self._evaluated + sum(one.evaluated for one in self._open) + sum(running)
+        opened = [one for one, state in self._open.items() if state is not None]
+        running = (batch.done for one in opened for batch in one.running.values())
+        return self._evaluated + sum(one.evaluated for one in opened) + sum(running)
 
     @property
     def waiting(self) -> str | None:

@@ -16,6 +16,7 @@ Indexed = TypeVar("Indexed", Finished, Scored)
 
 SPAN = 1 << 32  # maximum rows per trial
 TEST_TRIALS = 500_000  # the held-out rows of an optimisation's trial n are stored as trial TEST_TRIALS + n
+SIDE_TRIALS = 1 << 20  # the first trial number of the minibatches and reflections of the strategy `gepa`
 PAGE = 500
 
 
