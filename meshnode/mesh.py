@@ -38,6 +38,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     default_cache: it holds a shard of the response cache without having been given a size.
     races: its release can take over an optimisation that races its candidates.
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
+    applies_state_model: its release knows the key "mesh_model" of a program's state.
     started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
 
@@ -66,6 +67,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     default_cache: bool = False
     races: bool = False
     retiring: bool = False
+    applies_state_model: bool = False
     started: int = 0
 
 

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from meshnode.cli.optimize_costs import print_trade_offs, target_pairs
 from meshnode.cli.output import failure_pairs, print_json, print_pairs, print_status, print_table
 
 ROWS = 20  # rows in the trial table
@@ -30,11 +31,14 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         print_json(result)
         return
     print_trials(result["trials"])
+    print_trade_offs(result)
     dropped = sum("dropped" in one for one in result["trials"])
     print_pairs(
         {
             **held_out_pairs(result.get("held_out"), result["best"]),
             "score": f"{result['score']:.2f} (trial {result['best']}; base {result['base_score']:.2f})",
+            **({"model": result["state"]["mesh_model"]} if "mesh_model" in result["state"] else {}),
+            **target_pairs(result),
             "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
             "scored on": f"{result['examples']} examples",
             "demos from": f"{result['train']} examples",
@@ -77,6 +81,7 @@ def write_state(state: dict[str, Any], out: Path | None) -> None:
 def print_trials(trials: list[dict[str, Any]]) -> None:
     """Print the best trials as a table, best first, and the dropped ones last."""
     scored = [one for one in trials if "collected" not in one]
+    has_models = any("model" in one for one in scored)
     scored.sort(key=lambda one: ("dropped" in one, -one.get("examples", 0), -one["score"], one["number"]))
     rows = (
         (
@@ -85,13 +90,15 @@ def print_trials(trials: list[dict[str, Any]]) -> None:
             f"{one['examples']}, dropped" if "dropped" in one else one.get("examples"),
             one["failed"] or "",
             one["demos"],
+            *([one.get("model")] * has_models),
             " ".join(f"{name}={_short(str(value))}" for name, value in one.get("variables", {}).items()),
             _short(one.get("instructions", "")),
             one.get("error") or _origin(one),
         )
         for one in scored[:ROWS]
     )
-    print_table(("#trial", "#score", "examples", "#failed", "#demos", "variables", "instructions", "from"), rows)
+    parts = ("#demos", *["model"] * has_models, "variables", "instructions")
+    print_table(("#trial", "#score", "examples", "#failed", *parts, "from"), rows)
 
 
 def _short(text: str, width: int = 30) -> str:

@@ -135,6 +135,7 @@ def record_of(
             accepts_apps=config.accept_apps is not None,
             races=True,
             default_cache=config.lm_cache is None and shard_bytes(config, has_programs=bool(programs)) > 0,
+            applies_state_model=True,
         ).add_to(_tags_of(config)),
         programs=programs,
         key=public_key,

@@ -27,7 +27,8 @@ from meshnode.programs.state_validation import MODEL
 
 CHARACTERS_PER_TOKEN = 4
 MARKUP_CHARACTERS = 20  # around each field
-UNKNOWN_TOKENS = 150  # of a field that the data does not have, such as reasoning, and of a plain program's prompt
+TEMPLATE_CHARACTERS = 500  # the fixed part of a prompt
+UNKNOWN_TOKENS = 150  # of a field that the data does not have, such as reasoning
 SAMPLE = 200  # examples, and candidates
 
 
@@ -77,7 +78,7 @@ def _estimate(
         notes.append("each program run is taken to send one request; tool loops, retries and judges are not counted")
         model = next(iter(offers)) if len(offers) == 1 else ""
         inputs = [name for name in lengths if name != "answer"]
-        predictors = [Predictor("", inputs, ["answer"], model, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN)]
+        predictors = [Predictor("", inputs, ["answer"], model, 0)]
     else:
         notes.append("each predictor is taken to run once; tool loops, retries and judges are not counted")
     states = [space.base, *(one.state for one in mutation.starting_candidates(space, rng))][: others + 1]
@@ -125,7 +126,7 @@ def _request(predictor: Predictor, state: State, lengths: Mapping[str, float]) -
 
     shown = [name for name in (*predictor.inputs, *predictor.outputs) if name in lengths]
     demos: Any = state.get("demos", ())
-    prompt = predictor.prompt_characters + len(str(state.get("instructions", "")))
+    prompt = TEMPLATE_CHARACTERS + predictor.prompt_characters + len(str(state.get("instructions", "")))
     prompt += len(demos) * characters(shown) + characters(predictor.inputs)
     model = state.get(MODEL, predictor.model)
     return _Request(model, prompt / CHARACTERS_PER_TOKEN, characters(predictor.outputs) / CHARACTERS_PER_TOKEN)

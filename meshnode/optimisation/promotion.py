@@ -98,7 +98,7 @@ class Programs:
             raise TooLarge(f"a promoted state has at most {MAX_STATE_BYTES >> 10} KiB when compressed; use fewer demos")
         own, model = split_model(None if data == EMPTY else data)
         if model:
-            await require_model(self._mesh, model)
+            await self._check_model(model)
         await require_loadable(self._mesh, program, own)
         command = Promote(program, compressed, digest_of(data), source[-MAX_LABEL:], _author(), time.time())
         return await self._commit("program.promote", command)
@@ -111,6 +111,12 @@ class Programs:
         """Return the latest changes, newest first. Raises NoLeader if the shared state is unknown."""
         await starting_promotion(self._mesh, program)
         return [_change_of(entry) for entry in reversed(self._mesh.state.machine.promotions.of(program).history)]
+
+    async def _check_model(self, model: str) -> None:
+        nodes = (one for one in self._mesh.members() if one.role == "node" and one.state != "left")
+        if old := sorted(one.name for one in nodes if not one.applies_state_model):
+            raise InvalidInput(f"this state names a model, which earlier releases ignore; upgrade {', '.join(old)}")
+        await require_model(self._mesh, model)
 
     async def _commit(self, action: str, command: Command) -> PromotionChange:
         state = self._mesh.state

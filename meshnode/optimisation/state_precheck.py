@@ -97,16 +97,14 @@ async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunR
 
 async def _require_applicable(mesh: Mesh, program: str, space: Space, request: RunRequest) -> None:
     """Raise InvalidInput if the program loads its base, but none of a sample of candidates. It does not run."""
-    rng, errors = random.Random(0), []
-    for _ in range(SAMPLES):
-        if (error := await _rejection(mesh, program, mutation.draw(space, rng), request)) is None:
-            return
-        errors.append(error)
-    if await _rejection(mesh, program, space.base, request) is not None:
-        return  # the first trial reports it
-    if reason_of(errors[0]) == Reason.TAKES_NO_STATE:
+    first, *others = mutation.draw_many(space, random.Random(0), SAMPLES)
+    if (error := await _rejection(mesh, program, first, request)) is None:
+        return
+    if reason_of(error) == Reason.TAKES_NO_STATE:
         raise takes_no_state(program)
-    raise InvalidInput(f"no candidate can be applied: {errors[0]}; fix that, or do not vary what the program rejects")
+    of_base, *errors = await asyncio.gather(*(_rejection(mesh, program, one, request) for one in (space.base, *others)))
+    if of_base is None and None not in errors:  # if the base fails too, its trial reports why
+        raise InvalidInput(f"no candidate can be applied: {error}; fix that, or do not vary what the program rejects")
 
 
 def takes_no_state(program: str) -> InvalidInput:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Predictor(msgspec.Struct, frozen=True):
     """A step of an adapted program that calls a model.
 
-    model: its name; empty if unknown. prompt_characters: the length of its prompt without demos and inputs.
+    model: its name; empty if unknown. prompt_characters: the length of its instructions and field descriptions.
     """
 
     name: str

@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeAlias
 
+import msgspec
+
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
@@ -117,12 +119,13 @@ class Programs:
     def describe(self, name: str, state: bytes | None) -> dict[str, Any]:
         """Build a program and describe it. Raises as `build` does.
 
-        gaps: its requests that no budget can limit. instructions: None unless its adapter knows them.
+        gaps: its requests that no budget can limit. instructions, predictors: None unless its adapter knows them.
         """
         function = self.build(name, state).function
         return {
             "gaps": budget_gaps_of(function, self._app.programs[name]),
             "instructions": getattr(function, "find_instructions", lambda: None)(),
+            "predictors": msgspec.to_builtins(getattr(function, "find_predictors", lambda: None)()),
         }
 
     def _now(self, name: str) -> _Declared:

@@ -85,6 +85,7 @@ class MemberEntry:
             default_cache=about.default_cache,
             races=about.races,
             retiring=about.retiring,
+            applies_state_model=about.applies_state_model,
             started=record.started,
         )
 

@@ -28,6 +28,7 @@ _TRAIT_LETTERS = {
     "outbound_only": "o",
     "default_cache": "c",
     "retiring": "r",
+    "applies_state_model": "e",
     "races": "z",
 }
 _ACCEPT_LETTERS = {True: "x", False: "s"}
@@ -56,6 +57,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     accepts_apps: bool | None = None
     default_cache: bool = False
     retiring: bool = False
+    applies_state_model: bool = False
     races: bool = False
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:

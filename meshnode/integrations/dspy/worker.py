@@ -34,7 +34,7 @@ from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 from meshnode.integrations.dspy_upstream import is_mesh_model
-from meshnode.programs.adapters import is_worker_process
+from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.tasks.observation import current_observer, fact
@@ -116,6 +116,20 @@ class ServedProgram:
     def find_instructions(self) -> str | dict[str, str]:
         """Return the instructions that an optimiser may rewrite."""
         return state.instructions_of(self._module)
+
+    def find_predictors(self) -> list[Predictor]:
+        """Describe the predictors, for the checks and estimates that precede an optimisation."""
+        default = self._default_model()
+        return [
+            Predictor(
+                name,
+                list(one.signature.input_fields),
+                list(one.signature.output_fields),
+                str(getattr(one.lm or default, "model", "")).removeprefix(PREFIX),
+                len(one.signature.instructions) + len(dspy.ChatAdapter().format_field_description(one.signature)),
+            )
+            for name, one in named_predictors(self._module).items()
+        ]
 
     def _fresh(self) -> Any:
         return self._module if self._keeps == "worker" else self._built.fresh()
