@@ -32,6 +32,7 @@ from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import WorkerSocket
+from meshnode.node.certificate_expiry import CertificateExpiry
 from meshnode.node.components import NodeComponents
 from meshnode.node.controllers.node_bindings import tune_cache, tune_models, tune_workers
 from meshnode.node.controllers.service import Controllers
@@ -136,6 +137,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             http_listener=bound.http_listener,
             http=bound.http,
             secured=secured,
+            certificates=CertificateExpiry(secured, self.http.tls if self.http else None),
             work=work,
             network=bound.network,
             relay_handover=RelayHandover(self.mesh, bound.network, bound.channels["inference"]),

@@ -19,6 +19,7 @@ from meshnode.detached.api import DetachedRuns
 from meshnode.errors import ConfigError
 from meshnode.jobs.api import Jobs
 from meshnode.models.service import Models
+from meshnode.node.certificate_expiry import CertificateExpiry
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
 from meshnode.node.former_mesh import FormerMesh, holds_only_configuration
@@ -53,6 +54,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     http_listener: socket.socket | None  # None: this node serves no HTTP
     http: str | None  # the local "host:port" of the HTTP listener
     secured: MeshSecurity | None  # None: this mesh has no key
+    certificates: CertificateExpiry
     work: TaskService
     network: RelayNetwork
     relay_handover: RelayHandover
@@ -80,6 +82,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(f"bootstrap_expect {expect}, but no seeds; name the other nodes as seeds")
         if self.membership.mesh_id is None and config.outbound_only and not config.seeds:
             raise ConfigError("an outbound-only node cannot found a mesh; name a reachable member with --seed")
+        self.supervisor.start("certificate expiry", self.certificates.warn)  # an expired one fails the join
         self.work.on_version(self._follow_version)
         self.former_mesh.is_unused = self._is_unused
         founded = await self.former_mesh.join_or_found(self.membership, config)
@@ -194,6 +197,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
                 **split,
             },
             "channels": {"status": "ok"},
+            "certificates": self.certificates.health(),
             "network": self.network.describe(),
             **self.home.health(),
             "workers": {"status": "degraded" if workers.get("given_up") else "ok", **workers},

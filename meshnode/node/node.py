@@ -40,7 +40,6 @@ from meshnode.evaluation.variant_race import RaceProgress, race_variants
 from meshnode.mesh import Member, MemberChange, Mesh
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
-from meshnode.node.certificate_expiry import CertificateExpiry
 from meshnode.node.components import NodeComponents
 from meshnode.node.data_directory import hold
 from meshnode.node.dispatch import Dispatch
@@ -151,7 +150,6 @@ class Node:
                 register_status_handlers(self)
                 await self._http.serve(self, self._parts.http_listener, self.token, self._stack)
             self.dispatch.admit = self._admission.joining
-            self._parts.supervisor.start("certificate expiry", self._certificates.warn)
             await self._parts.join()
             self.dispatch.admit = None
             await self._parts.register_variables()
@@ -354,12 +352,7 @@ class Node:
         state["storage"] = write_health(state["storage"], self._failed_writes.reasons(), self.config.data_dir)
         if (problem := self._running().replication.missing_voters()) is not None:
             state["consensus"].setdefault("problem", f"no leader: {problem}")
-        state["certificates"] = self._certificates.health()
         return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
-
-    @property
-    def _certificates(self) -> CertificateExpiry:
-        return CertificateExpiry(self._running().secured, self._http.tls if self._http else None)
 
     def progress(self) -> list[dict[str, Any]]:
         """Return the status of this node's running and recent evaluations, as plain values."""

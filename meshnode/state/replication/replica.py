@@ -441,7 +441,7 @@ class Replica:
         if machine.format > formats.NEWEST:  # after a downgrade this replica would diverge
             raise ConsensusError(formats.too_new(machine.format))
         if machine.format != former_format:
-            log.warning(
+            log.info(
                 "state format raised for a feature's first use; releases that lack it can no longer run on this data",
                 format=machine.format,
                 before=former_format,
