@@ -29,6 +29,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
     "relay": (["1"], "an outbound-only worker vs. a directly connected one"),
     "rescoring": (["10000"], "rescoring a stored run vs. a script over JSON Lines"),
+    "backup": (["100"], "a backup of a running mesh vs. sqlite3 .backup"),
     "workers": ([], "worker processes"),
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
     "demos": (["--quick"], "quality and cost of consensus demo selection"),

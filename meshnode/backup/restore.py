@@ -67,7 +67,8 @@ def verify_backup(file: BinaryIO) -> Contents:
                 yield record.data
             elif isinstance(record, RunPage):
                 run, _ = run_pages.decode_page(record)
-                if run is not None and run.run_id != check_run_id(record.run_id):
+                check_run_id(record.run_id)
+                if run is not None and run.run_id != record.run_id:
                     raise DamagedBackup(f"run {record.run_id} has the description of another")
                 if record.next is None:
                     runs.add(record.run_id)

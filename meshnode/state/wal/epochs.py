@@ -29,13 +29,8 @@ WRITER = "restore"  # shown in the history of each variable
 INDEX_GAP, TERM_GAP = 10**10, 10**4
 
 
-def start_epoch(data_dir: Path, mesh_id: str, node_id: str, machine: Machine, term: int) -> tuple[int, Path | None]:
-    """Make a machine's state the start of a new epoch. Return the epoch, and the new location of the old state.
-
-    term: the last known term of the machine's history. The new state is durable before the old one is moved, so an
-    earlier crash changes nothing. Raises StorageError.
-    """
-    now = time.time()
+def advance_to_epoch(machine: Machine, node_id: str, term: int, now: float) -> Snapshot:
+    """Move a machine to the first index of a new epoch, and describe its snapshot. now: the Unix time."""
     epoch = max(int(now * 1e6), max(machine.index, machine.version) + INDEX_GAP)
     term = max(int(now), term + TERM_GAP)
     # Watchers go by version, so each value needs a new one to reach those that have seen a later value.
@@ -44,7 +39,16 @@ def start_epoch(data_dir: Path, mesh_id: str, node_id: str, machine: Machine, te
         command = Set(variable.declaration.name, variable.value, variable.history[-1].metadata, WRITER, int(now * 1000))
         machine.variables.apply(version, machine.log_ms, command)
     machine.index = machine.version = epoch
-    snapshot = Snapshot(epoch, term, Configuration(voters=(node_id,)), Lineage((Tenure(epoch, term),), epoch))
+    return Snapshot(epoch, term, Configuration(voters=(node_id,)), Lineage((Tenure(epoch, term),), epoch))
+
+
+def start_epoch(data_dir: Path, mesh_id: str, node_id: str, machine: Machine, term: int) -> tuple[int, Path | None]:
+    """Make a machine's state the start of a new epoch. Return the epoch, and the new location of the old state.
+
+    term: the last known term of the machine's history. The new state is durable before the old one is moved, so an
+    earlier crash changes nothing. Raises StorageError.
+    """
+    snapshot = advance_to_epoch(machine, node_id, term, time.time())
     building = data_dir / f"{RAFT}.recovering"
     try:
         shutil.rmtree(building, ignore_errors=True)
@@ -52,7 +56,7 @@ def start_epoch(data_dir: Path, mesh_id: str, node_id: str, machine: Machine, te
         snapshots = Snapshots(building / SNAPSHOTS, mesh_id, node_id)
         snapshots.load()
         snapshots.save(description_of(snapshot), machine.snapshot())
-        write_log(building / LOG, (mesh_id, node_id), epoch, [], HardState(term))
+        write_log(building / LOG, (mesh_id, node_id), snapshot.index, [], HardState(snapshot.term))
         aside = move_aside(data_dir, mesh_id)
         save_mesh_id(data_dir, mesh_id)
         building.rename(data_dir / RAFT)
@@ -60,7 +64,7 @@ def start_epoch(data_dir: Path, mesh_id: str, node_id: str, machine: Machine, te
         sync(data_dir)
     except OSError as error:
         raise unusable(data_dir, error) from None
-    return epoch, aside
+    return snapshot.index, aside
 
 
 def move_aside(data_dir: Path, mesh_id: str) -> Path | None:

@@ -91,17 +91,13 @@ def test_mesh_recovers_from_quorum_loss_and_other_nodes_rejoin(
     assert Path(recovered["aside"]).is_dir()
 
     c = start(cluster, "c")
-    assert c.ready["mesh_id"] == recovered["mesh_id"] != status["mesh_id"]
+    assert c.ready["mesh_id"] == recovered["mesh_id"] == status["mesh_id"]
     assert c.ready["node_id"] == status["node_id"]
     write(cluster, "c", 3)  # one voter is enough
     assert count_voters(cluster, "c") == 1
 
-    # The lost nodes are rejected until `raft forget` clears their old state.
-    start_command = ("start", "--port", "0", "--data-dir", data["a"], "--seed", c.seed, "--join-timeout", "60")
-    refused = cluster.meshnode(*start_command, check=False)
-    assert (refused.returncode, "it belongs to mesh" in refused.stderr) == (1, True)
-    for name in "ab":
-        cluster.meshnode("raft", "forget", data[name], "--yes")
+    # The lost voters follow, whether they return with their old state or, as earlier releases required, without it.
+    cluster.meshnode("raft", "forget", data["b"], "--yes")
     for name in "ab":
         launch(cluster, name, c.seed)
     returned = cluster.collect()
@@ -110,6 +106,7 @@ def test_mesh_recovers_from_quorum_loss_and_other_nodes_rejoin(
     write(cluster, "b", 4)
     read(cluster, "a", 4)
     assert [change["value"] for change in cluster.json("vars", "history", "x", "--node", "a")][:1] == [1]
+    assert len(list(Path(data["a"]).glob("raft.before-*/log"))) == 1
 
 
 def test_backups_restore_one_node_and_then_the_whole_mesh(
