@@ -59,7 +59,7 @@ def backup(file: Path, node: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"file": str(file), "bytes": size, "runs": end.runs, "warnings": end.warnings})
     else:
-        print_status(f"{file} holds the shared state, spend and {end.runs} runs ({size / 1e6:.1f} MB)")
+        print_status(f"{file} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
 
 
 @click.command()
@@ -108,11 +108,11 @@ def restore(
         aside = None if done is None or done.aside is None else str(done.aside)
         print_json(report | ({} if done is None else {"node_id": done.node_id, "epoch": done.epoch, "aside": aside}))
         return
-    counts = ", ".join(f"{report[name]} {name}" for name in ("variables", "keys", "limits", "runs"))
+    counts = ", ".join(f"{name}: {report[name]}" for name in ("variables", "keys", "limits", "runs"))
     if done is None:
-        print_status(f"{file} is intact: mesh {report['mesh_id']} with {counts}; nothing was changed")
+        print_status(f"{file} is intact: mesh {report['mesh_id']} ({counts}); nothing was changed")
         return
-    print_status(f"{data_dir} holds a new epoch of mesh {report['mesh_id']}: {counts}")
+    print_status(f"{data_dir} holds a new epoch of mesh {report['mesh_id']} ({counts})")
     if done.aside is not None:
         print_status(f"its earlier state is kept in {done.aside}")
     print_status(f"start the node with --data-dir {data_dir} and the mesh's key; the other nodes follow by themselves")

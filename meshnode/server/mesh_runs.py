@@ -112,9 +112,18 @@ class MeshRuns:
         except InvalidInput:
             if record is None and (problem := self._mesh.state.freshness.problem):
                 raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
-            if record is None or {self._mesh.me.node_id, *self._peers()}.intersection(_holders(record)):
+            if record is None:
                 raise
-            raise Unreachable(f"all nodes with a copy of run {run} are down; start one of them") from None
+            if not {self._mesh.me.node_id, *self._peers()}.intersection(_holders(record)):
+                raise Unreachable(f"all nodes with a copy of run {run} are down; start one of them") from None
+            try:
+                await self._query_any("rows", {"run": run}, node)  # selects no row
+            except InvalidInput:
+                raise InvalidInput(
+                    f"there is no run {run!r} in its nodes' run stores, which are outside their data directories; "
+                    "put those back, or use `meshnode restore` with a file from `meshnode backup`"
+                ) from None
+            raise
 
     async def compare(self, params: Mapping[str, str], node: str = "") -> bytes:
         """Compare `run` with `other`, which may be stored on another node."""

@@ -170,7 +170,9 @@ class FeedFollower:
                     await self._wait(left_s)
                 else:
                     sources = await self._sources()
-                    connected = {stream.source for stream in self._streams}
+                    # After a long silence the source may have restarted, which only a new stream would show.
+                    recent = clock() - SILENCE_S - LATE_S
+                    connected = {stream.source for stream in self._streams if stream.last_contact_at > recent}
                     if nearest := next((source for source in sources if source not in connected), None):
                         self._open_stream(nearest)
                     else:

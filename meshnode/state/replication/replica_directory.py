@@ -93,6 +93,7 @@ class ReplicaDirectory:
             self.learn(located)
             if located.leader is not None:
                 return
+        self.note_leader(None)
 
     def learn(self, located: RaftView) -> None:
         """Record the replicas and leader that a peer reported."""
@@ -101,6 +102,7 @@ class ReplicaDirectory:
             self.record(reported, is_current=located.leader is not None and not reported.index)
             self.known = frozenset(located.voters + located.learners)
         if located.leader is not None:
+            self.note_leader(located.leader)
             self._on_leader(located.leader)
 
     def record(self, replicas: Replicas, *, is_current: bool = False) -> None:
