@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
 from typing import Any
 
 from meshnode.optimisation.search_space import Candidate, Domain, OneOf, Space, State, digest
 from meshnode.programs.state_validation import MODEL
 
 FULL_SETS = 0.75  # the share of drawn sets that are full; smaller ones help if long prompts confuse a model or overflow
+PARTS = (1, 2, 4, 8)  # with a target, a set is full, or a half, a quarter or an eighth of that
 
 
 def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
@@ -34,13 +36,20 @@ def draw(space: Space, rng: random.Random) -> dict[str, Any]:
 
 
 def draw_many(space: Space, rng: random.Random, count: int) -> list[dict[str, Any]]:
-    """Sample states so that every listed instruction, model and value occurs before any occurs again."""
+    """Sample states so that every listed instruction, model and value occurs before any occurs again.
+
+    With a target, the first ones try each model with each smaller set of typical demos.
+    """
     states = [draw(space, rng) for _ in range(count)]
     if space.version == 1:
         return states
     for axis, values in (("instructions", space.instructions), (MODEL, space.models)):
         for state, value in zip(states, _in_turns(values, rng), strict=False):
             state[axis] = value
+    if space.target is not None and space.groups is not None:  # the starting candidates have the full sets
+        pairs = list(product(space.models or [None], sorted({max(1, space.shown // part) for part in PARTS[1:]})))
+        for state, (model, size) in zip(states, rng.sample(pairs, len(pairs)), strict=False):
+            state.update({"demos": space.groups.typical(size, rng)} | ({MODEL: model} if model else {}))
     for name, domain in sorted(space.variables.items()):
         for state, value in zip(
             states, _in_turns(domain.values if isinstance(domain, OneOf) else (), rng), strict=False
@@ -125,7 +134,7 @@ def _draw_size(space: Space, rng: random.Random) -> int:
     """Return the size of a set of demos. With a target, smaller sets matter as much, because they cost less."""
     if space.target is None and rng.random() < FULL_SETS:
         return space.shown
-    return max(1, space.shown // rng.choice((2, 4) if space.target is None else (1, 2, 4, 8)))
+    return max(1, space.shown // rng.choice((2, 4) if space.target is None else PARTS))
 
 
 def _change_demos(demos: Sequence[Mapping[str, Any]], space: Space, rng: random.Random) -> list[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -79,6 +80,13 @@ def test_the_label_is_a_short_field_that_repeats():
     assert label_field(rows) == "intent"
     assert label_field([{**row, "answer": row["id"] % 3} for row in rows]) == "answer"
     assert label_field([{"id": n} for n in range(20)]) is None
+
+
+def test_listed_values_and_the_sizes_for_a_target_take_turns():
+    space = replace(SPACE, instructions=("a", "b", "c", "d"), models=("small", "big"), target=85)
+    states = mutation.draw_many(space, random.Random(0), 4)
+    assert sorted(state["instructions"] for state in states) == list(space.instructions)
+    assert {(one["mesh_model"], len(one["demos"])) for one in states} == set(product(space.models, (1, 2)))
 
 
 def test_each_model_starts_with_and_without_demos_and_is_an_axis():
