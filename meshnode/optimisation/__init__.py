@@ -3,7 +3,9 @@
     search_space, mutation   the states that may be tried; sampling, mutation and crossover
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
     reflective               the strategy gepa, which writes instructions
-    state_precheck           checks whether a program accepts demos and instructions
+    demo_groups              diverse sets of demos, from which every search starts
+    cost_rules, tradeoff     races that weigh cost; the table of score against cost
+    state_precheck, estimate checks that candidates can be applied; the calls and dollars of a dry run
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
     held_out, reserve        the test split and its score; the part of a dollar budget that is kept for them
