@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +13,7 @@ from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.file_options import FILE
 from meshnode.cli.optimize_costs import estimate
 from meshnode.cli.optimize_report import report
+from meshnode.cli.optimize_view import live_view
 from meshnode.cli.options import budget_option, json_option, node_option, pairs_of, runs_option
 from meshnode.cli.output import reserve_stdout
 from meshnode.cli.temporary_node import temporary_node_options
@@ -205,7 +204,7 @@ def optimize(
     inputs = [*found.paths, *(path for one in (training, testing) if one for path in one.paths)]
     check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])
     reserve_stdout()
-    with found.in_use(), _bar(program, settings["budget"]) as show:
+    with found.in_use(), live_view(program) as show:
         result = _work(program, found.examples, settings, config, show)
     report(result.to_json(), out, as_json=as_json)
     if all(trial.failed == trial.examples for trial in result.trials):
@@ -262,34 +261,3 @@ def _lines(path: Path) -> list[str]:
     if not found:
         raise click.BadParameter(f"{path} has no non-empty lines", param_hint="--instructions")
     return found
-
-
-def _bar(program: str, budget: int) -> AbstractContextManager[Show]:
-    return _rich_bar(program, budget) if sys.stderr.isatty() else _no_bar()
-
-
-@contextmanager
-def _no_bar() -> Iterator[Show]:
-    yield lambda _: None
-
-
-@contextmanager
-def _rich_bar(program: str, budget: int) -> Iterator[Show]:
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-    columns = (
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TextColumn("{task.fields[label]}", markup=False),
-        TimeElapsedColumn(),
-    )
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(program, total=budget, label="")
-
-        def show(progress: OptimisationProgress) -> None:
-            label = f"best {progress.score:.2f} (trial {progress.best}), base {progress.base_score:.2f}"
-            bar.update(task, completed=progress.done, label=label)
-
-        yield show

@@ -16,6 +16,7 @@ from meshnode.cli.detached import format_run_spend, format_score, print_run_stat
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import NodeTarget, get, get_lines, post
 from meshnode.cli.job_output import wait_for_job
+from meshnode.cli.optimize_view import live_view, print_view
 from meshnode.cli.options import budget_option, json_option, node_option
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table
 from meshnode.cli.reconnection import RETRY_S, pause_before_retry
@@ -33,7 +34,10 @@ def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
     if run is not None and (attached := attached_run(run, node)) is not None:
         _print_attached(_attached_status(attached, node), as_json=as_json)
     elif run is not None:
-        print_run_status(get(node, _path(run)), as_json=as_json)
+        found = get(node, _path(run))
+        print_run_status(found, as_json=as_json)
+        if not as_json and (found["progress"] or {}).get("trials"):
+            print_view(found["program"], found["progress"])
     elif as_json:
         print_json(get(node, "/detached-runs"))
     else:
@@ -253,7 +257,7 @@ def _follow(
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None
     best: dict[str, Any] | None = None
-    with progress_bar(run["program"]) as show:
+    with (progress_bar if run["kind"] == "evaluation" else live_view)(run["program"]) as show:
         while failure is None:
             lines, is_connected = get_lines(node, f"{_path(run['run'])}/result"), False
             while failure is None:

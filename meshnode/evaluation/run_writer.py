@@ -91,6 +91,10 @@ class OpenRun:
                 raise
             self._dropped_rows = f"run {self.run_id} was not kept in full: {type(error).__name__}"
 
+    def report(self, progress: msgspec.Struct) -> None:
+        """Store the latest progress in the background."""
+        self._heartbeat.report(progress)
+
     def end(self, state: State, summary: Mapping[str, Any] | None) -> None:
         """Set the final state that `close` stores."""
         self._outcome = state, summary

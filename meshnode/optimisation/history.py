@@ -4,6 +4,7 @@
     finished      each finished example, by trial
     metrics       "score" per trial (its number is the step), and "best" on each improvement
     checkpoints   periodic snapshots of all finished trials, with their states
+    summary       while it runs, its latest progress; then its result
 
 After SIGKILL, checkpointed trials are reused, later ones are rebuilt from their rows, and only missing examples run.
 """
@@ -19,9 +20,10 @@ from typing import Any
 
 import msgspec
 
+from meshnode.evaluation.results import Spent
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.store.runs import RunReader, State
-from meshnode.optimisation.results import HeldOut
+from meshnode.optimisation.results import HeldOut, OptimisationProgress
 from meshnode.optimisation.search_space import Trial, best_of
 
 KIND = "optimisation"
@@ -60,11 +62,15 @@ class History:
         """Record the scores that `add` left out: those of dropped trials are final only once their race has ended."""
         await asyncio.get_running_loop().run_in_executor(self._thread, self._add_scores, trials)
 
+    def report(self, progress: OptimisationProgress) -> None:
+        """Store the latest progress in the background."""
+        self._run.report(progress)
+
     async def end(
-        self, state: State, done: Sequence[Trial], mixed: Sequence[str] = (), held_out: HeldOut | None = None
+        self, state: State, done: Sequence[Trial], mixed: Sequence[str], held_out: HeldOut | None, spent: Spent | None
     ) -> None:
         """Checkpoint the finished trials and record the run's final state."""
-        end = partial(self._end, state, list(done), mixed, held_out)
+        end = partial(self._end, state, list(done), mixed, held_out, spent)
         await asyncio.get_running_loop().run_in_executor(self._thread, end)
         self._thread.shutdown(wait=False)
 
@@ -89,7 +95,9 @@ class History:
         self._stored |= {trial.number: trial for trial in done}
         self._runs.checkpoint(self.run_id, len(self._stored), _encode(storable(list(self._stored.values()))))
 
-    def _end(self, state: State, done: list[Trial], mixed: Sequence[str], held_out: HeldOut | None) -> None:
+    def _end(
+        self, state: State, done: list[Trial], mixed: Sequence[str], held_out: HeldOut | None, spent: Spent | None
+    ) -> None:
         if any(trial.number not in self._stored for trial in done):
             self._checkpoint(done)
         summary: dict[str, Any] | None = None
@@ -100,6 +108,7 @@ class History:
             summary["state"] = best.candidate.state
             summary |= {"mixed": list(mixed)} if mixed else {}
             summary |= {} if held_out is None else {"held_out": msgspec.to_builtins(held_out)}
+            summary |= {} if spent is None else {"spent": spent.to_json()}
         self._run.end(state, summary)
 
 

@@ -34,6 +34,7 @@ from meshnode.models.request_types import Backend
 from meshnode.optimisation import held_out, trial_progress
 from meshnode.optimisation.cost_rules import cheapest_on_target, drop_dominated
 from meshnode.optimisation.history import History
+from meshnode.optimisation.instruction_diff import diff_instructions
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.reflective.side_runs import SideRuns
 from meshnode.optimisation.reflective.strategy import Gepa
@@ -148,7 +149,8 @@ class Optimizer:
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
                 done = self._trials() if 0 in self.done else []
-                await asyncio.shield(self._history.end(state, done, self._runner.mixed(), self._held_out))
+                ending = self._history.end(state, done, self._runner.mixed(), self._held_out, self._runner.spent)
+                await asyncio.shield(ending)
         if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
             raise stop
         return self._result()
@@ -452,7 +454,8 @@ class Optimizer:
             self._report()
 
     def _report(self) -> None:
-        if self._request.on_progress is None or not (0 in self.done or self._request.wait_out_outages):
+        on_progress = self._request.on_progress if 0 in self.done or self._request.wait_out_outages else None
+        if on_progress is None and self._history is None:
             return
         self._reported_at, done = self._clock(), self._trials()
         best = best_state(done)
@@ -478,8 +481,12 @@ class Optimizer:
                 key=lambda one: one.number,
             ),
             is_testing=self._is_testing,
+            instruction_diffs=diff_instructions(self._space.base, self.done[best.best].candidate) if best else [],
         )
-        self._request.on_progress(progress)
+        if self._history is not None:
+            self._history.report(progress)
+        if on_progress is not None:
+            on_progress(progress)
 
 
 def _default_rule(space: Space) -> Rule:

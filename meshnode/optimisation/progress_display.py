@@ -14,6 +14,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, TextIO, TypeAlias
 
+from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.evaluation.results import Progress
 from meshnode.optimisation.results import OptimisationProgress
@@ -39,6 +40,10 @@ def describe(progress: AnyProgress) -> str:
     parts = [f"{progress.done}/{total}" if total else f"{progress.done}", f"score {progress.score:.2f}"]
     if isinstance(progress, OptimisationProgress):
         parts += [f"trial {progress.best}", f"base {progress.base_score:.2f}", f"{progress.evaluated} runs"]
+        if dropped := sum(one.status == "dropped" for one in progress.trials):
+            parts.append(f"{dropped} dropped")
+        if progress.spent is not None and progress.spent.usd:
+            parts.append(dollars(progress.spent.usd))
         return "  ".join([*parts, f"{progress.seconds:.0f} s"])
     if progress.failed:
         parts.append(f"{progress.failed} failed")

@@ -9,6 +9,7 @@ import msgspec
 
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.results import Spent
+from meshnode.optimisation.instruction_diff import InstructionDiff
 from meshnode.optimisation.search_space import Trial, best_of
 from meshnode.optimisation.tradeoff import TradeOff
 from meshnode.programs.state_validation import MODEL
@@ -41,6 +42,8 @@ class TrialProgress(msgspec.Struct, frozen=True, kw_only=True):
     note: str = ""
     cost_usd: float | None = None
     spent_usd: float | None = None
+    model: str | None = None
+    usd_per_1000: float | None = None
 
 
 class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,6 +127,7 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
     With `wait_out_outages` it is also reported during trials; until the base has finished, the scores are 0.
     waiting: why rows are slow. failed, failures: the failed rows of all trials, in total and by cause.
     trials: those that have started, by number. is_testing: the search has ended, and the held-out test is running.
+    instruction_diffs: how the best trial's instructions differ from the original ones.
     """
 
     done: int
@@ -140,6 +144,7 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
     failures: dict[str, int] = {}
     trials: list[TrialProgress] = []
     is_testing: bool = False
+    instruction_diffs: list[InstructionDiff] = []
 
 
 class BestState(msgspec.Struct, frozen=True, kw_only=True):

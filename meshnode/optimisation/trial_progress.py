@@ -6,6 +6,7 @@ from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.results import percent
 from meshnode.optimisation.results import TrialProgress, merge_failures
 from meshnode.optimisation.search_space import Candidate, Trial
+from meshnode.programs.state_validation import MODEL
 
 
 def finished(trial: Trial) -> TrialProgress:
@@ -18,6 +19,8 @@ def finished(trial: Trial) -> TrialProgress:
         note=trial.candidate.note,
         cost_usd=trial.cost_usd,
         spent_usd=trial.spent_usd,
+        model=trial.candidate.state.get(MODEL),
+        usd_per_1000=trial.usd_per_1000,
     )
 
 
@@ -35,6 +38,7 @@ def running(number: int, candidate: Candidate, evaluation: BatchedEvaluation) ->
         examples=count,
         note=candidate.note,
         cost_usd=round(sum(evaluation.costs.values()), 9) if evaluation.costs else None,
+        model=candidate.state.get(MODEL),
     )
 
 

@@ -6,11 +6,12 @@ Table cells and large values are truncated, so responses stay small whatever pro
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any, TypeAlias
 
+from msgspec import to_builtins
 from msgspec.structs import asdict
 
 from meshnode.account import Account
@@ -22,7 +23,7 @@ from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.request_rows import split_request
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.remote import read_records
-from meshnode.evaluation.store.run_liveness import resume_hint, run_status
+from meshnode.evaluation.store.run_liveness import PROGRESS, resume_hint, run_status
 from meshnode.evaluation.store.runs import (
     MESH,
     NAME,
@@ -38,8 +39,12 @@ from meshnode.evaluation.store.trial_rows import TrialRows
 from meshnode.evaluation.stored_row import split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
+from meshnode.optimisation.instruction_diff import diff_instructions
 from meshnode.optimisation.parameter_importance import importance_of
 from meshnode.optimisation.results import summary
+from meshnode.optimisation.search_space import Trial
+from meshnode.optimisation.tradeoff import trade_offs
+from meshnode.programs.state_validation import MODEL
 from meshnode.runs import KeptRun, title_of
 from meshnode.usage import Use
 
@@ -97,7 +102,7 @@ def newest(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, A
 
 
 def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]:
-    """Return a run's details, excluding its rows."""
+    """Return a run's details, excluding its rows. `trial` selects the one whose instructions are compared."""
     with _run(params, meshes) as run:
         trials = run.trials()
         data = run.run.summary or {}
@@ -112,18 +117,34 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             **_run_summary(run.run),
             "settings": run.settings,
             "go_on": resume_hint(run.run),
-            "summary": {name: value for name, value in data.items() if name != "state"},
+            "summary": {name: value for name, value in data.items() if name not in ("state", PROGRESS)},
             "conditions": {} if is_running else {name: text[:WHOLE] for name, text in labelled(run.conditions).items()},
             "score": run.score,
             "done": done,
             "failed": failed,
             "state_of_program": _truncate(run.state, WHOLE),
-            "trials": [{**summary(trial), "state": _truncate(trial.candidate.state, WHOLE // 8)} for trial in trials],
+            "progress": data.get(PROGRESS),
+            **_describe_trials(trials, _number(params, "trial", 0, 0, 1_000_000)),
             "score_history": run.score_history(),
-            "importance": importance_of(trials),
             "models": [] if is_running else [_model_usage(use) for use in run.models()],
             "history": [[round(point.at - run.run.created, 2), point.name, point.value] for point in history],
         }
+
+
+def _describe_trials(trials: Sequence[Trial], selected: int) -> dict[str, Any]:
+    by_number = {trial.number: trial.candidate for trial in trials}
+    diffs = diff_instructions(by_number[0].state, by_number[selected]) if {0, selected} <= by_number.keys() else []
+    has_models = len({one.state.get(MODEL) for one in by_number.values()}) > 1
+    compares_cost = has_models or any(trial.meets_target for trial in trials)
+    return {
+        "trials": [
+            {**summary(one), "usd_per_1000": one.usd_per_1000, "state": _truncate(one.candidate.state, WHOLE // 8)}
+            for one in trials
+        ],
+        "importance": importance_of(trials),
+        "instruction_diffs": to_builtins(diffs),
+        "trade_offs": to_builtins(trade_offs(trials)) if compares_cost else [],
+    }
 
 
 def scores(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[Any]]:

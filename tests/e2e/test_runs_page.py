@@ -2,11 +2,14 @@
 
 import hashlib
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+import meshnode
 from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
@@ -17,6 +20,9 @@ from meshnode.evaluation.stored_row import to_finished
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
 from tests.e2e.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
+from tests.meshnode.optimisation.reflective.app import app
+from tests.meshnode.optimisation.reflective.model import Dictionary, words
+from tests.waiting import wait_until
 
 ROWS = 20_000
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -44,8 +50,12 @@ def store_run(store, name, *, right, state):
 
 
 @pytest.fixture(scope="module")
-def address(tmp_path_factory, browser):  # noqa: F811
-    folder = tmp_path_factory.mktemp("runs-page")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("runs-page")
+
+
+@pytest.fixture(scope="module")
+def address(folder, browser):  # noqa: F811
     url = f"sqlite:///{folder}/runs.db"
     shutil.copy(HERE / "stored" / "07a5279" / "runs.db", folder)  # with an optimisation of that release
     store = open_runs(url)
@@ -187,7 +197,7 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):  # n
     for path, chart in (("/runs/first/beside/second", "#versus-chart"), (optimisation, "#course-chart")):
         page.goto(f"{address}{path}")
         texts = page.locator(f"{chart} text")
-        expect(texts).to_have_count(3)
+        expect(texts.nth(2)).to_be_visible()  # all labels are drawn together
         assert all(one.bounding_box()["height"] > 10 for one in texts.all())
     assert complaints == []
 
@@ -231,4 +241,66 @@ def test_an_optimisation_shows_its_trials_and_each_ones_state(address, page, com
     expect(rows(page)).to_have_count(2)
     page.locator("#trial-rows").get_by_role("button", name="2", exact=True).click()
     expect(page.locator("#candidate")).to_contain_text("temperature")
+    assert complaints == []
+
+
+class HeldDictionary(Dictionary):
+    """Holds each request that contains a key of `gates`, until that gate is set."""
+
+    def __init__(self, *texts):
+        super().__init__()
+        self.gates = {text: threading.Event() for text in texts}
+
+    def answer(self, body):
+        for text, gate in self.gates.items():
+            if text in str(body["messages"]):
+                gate.wait(300)
+        return super().answer(body)
+
+
+def test_an_optimisation_is_shown_while_it_runs(address, folder, page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    model, run_ids = HeldDictionary("Be slow", "unseen"), []
+    better = f"Define this {MARKUP}. word0 means sense0. word1 means sense1."
+    options = {
+        "metric": "explained",
+        "base": {"instructions": "Define it. word0 means sense0."},
+        "instructions": [better, "Be slow."],
+        "max_demos": 0,
+        "test": [one | {"word": f"unseen {one['word']}"} for one in words(12, kinds=2)],
+        "runs": f"sqlite:///{folder}/runs.db",
+        "on_run": run_ids.append,
+    }
+    models = {"small": {"base": model.base, "price_input": 0, "price_output": 1000}}
+    with meshnode.connect(app=app, models=models) as mesh, ThreadPoolExecutor(1) as pool:
+        try:
+            running = pool.submit(mesh.optimize, "plain", words(24, kinds=2), **options)
+            wait_until(lambda: run_ids or (running.done() and running.result()), "the run")
+            page.goto(f"{address}/runs/{run_ids[0]}")
+            figures, candidates = page.locator("#about-figures"), page.locator("#trial-rows")
+            expect(candidates.locator("[data-status=running]").first).to_be_visible()
+            expect(candidates.locator("[data-status=best]")).to_contain_text("50.00")
+
+            model.gates["Be slow"].set()
+            expect(figures).to_contain_text("testing")
+            expect(page.locator("#about-state")).to_have_text("running")
+            expect(page.locator("#course-title")).to_have_text("Best score against dollars spent")
+            expect(page.locator("#course-chart .dot-dropped")).to_have_count(1)
+            expect(candidates.locator("[data-status=dropped]")).to_have_count(1)
+            expect(candidates.locator("[data-status=best]")).to_contain_text("100.00")
+            expect(page.locator("#instruction-diffs del")).to_have_text([" it"])
+            expect(page.locator("#instruction-diffs ins").first).to_contain_text(MARKUP)
+        finally:
+            for gate in model.gates.values():
+                gate.set()
+        result = running.result()
+    model.close()
+    expect(figures.locator("div").first).to_have_text("held-out score, on 12 examples100.00")
+    expect(figures).to_contain_text("spent$0.")
+    dropped = next(trial for trial in result.trials if trial.dropped)
+    candidates.get_by_role("button", name=str(dropped.number), exact=True).click()
+    expect(page.locator("#instruction-diffs ins")).to_have_text(["Be slow"])
+    expect(rows(page).first).to_contain_text("unknown")
+    assert page.locator("#course img").count() == 0
     assert complaints == []

@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import threading
 import time
+from typing import Any
+
+import msgspec
 
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.evaluation.store.run_owner import run_by, run_by_us
 from meshnode.evaluation.store.runs import Run, RunWriter, is_managed_by_mesh
 
 EVERY_S = 60.0
+PROGRESS_EVERY_S = 2.0
 SILENT_S = 300.0  # allows for late heartbeats and clock skew
 DEAD_S = 24 * 3600.0  # an older run that is not known to be running is presumed dead
 
 INTERRUPTED = "interrupted"
+PROGRESS = "progress"  # the summary key for an unfinished run's latest progress report
 MESH_STATUS = "mesh_status"  # the summary key under which a node reports a detached run's replicated status
 
 
@@ -55,36 +60,47 @@ def resume_hint(run: Run) -> str | None:
     return f"run the same command again, with --resume {run.run_id}"
 
 
-def claim_run(runs: RunWriter, run_id: str) -> None:
-    """Mark a run as owned by this process and refresh its heartbeat."""
+def claim_run(runs: RunWriter, run_id: str, progress: Any = None) -> None:
+    """Mark a run as owned by this process, refresh its heartbeat, and store its progress if given."""
     if not getattr(runs, "is_fenced", False) and is_managed_by_mesh(runs.load_run(run_id)):
         raise InvalidInput(f"run {run_id} is detached; use `meshnode runs resume {run_id}`, which has --retry-failed")
-    runs.end_run(run_id, "running", run_by_us())
+    runs.end_run(run_id, "running", run_by_us() | ({} if progress is None else {PROGRESS: progress}))
 
 
 class RunHeartbeat:
-    """Refreshes a run's heartbeat every minute until `end` is called."""
+    """Refreshes a run's heartbeat every minute, and sooner with new progress, until `end` is called."""
 
     def __init__(self, runs: RunWriter, run_id: str) -> None:
         self._runs = runs
         self._run_id = run_id
         self._ended = threading.Event()
+        self._is_due = threading.Event()
+        self._progress: msgspec.Struct | None = None
         self._thread = threading.Thread(target=self._beat, name="run heartbeat", daemon=True)
         self._thread.start()
+
+    def report(self, progress: msgspec.Struct) -> None:
+        """Store a progress report for the dashboard soon, unless a later one replaces it. Does not block."""
+        self._progress = progress
+        self._is_due.set()
 
     def end(self) -> None:
         """Stop the heartbeat and wait for its thread."""
         self._ended.set()
+        self._is_due.set()
         self._thread.join()
 
     def _beat(self) -> None:
-        while not self._ended.wait(EVERY_S):
+        while not self._ended.wait(PROGRESS_EVERY_S if self._is_due.wait(EVERY_S) else 0):
+            self._is_due.clear()
+            if self._ended.is_set():
+                return
             try:
                 run = self._runs.load_run(self._run_id)
                 owner = run_by(run.summary)
                 if run.state != "running" or owner is None or not owner.is_current_process:
                     return  # another process resumed it while this machine slept
-                claim_run(self._runs, self._run_id)
+                claim_run(self._runs, self._run_id, msgspec.to_builtins(self._progress))
             except StorageError:
                 continue  # the row writer reports storage errors
             except InvalidInput:

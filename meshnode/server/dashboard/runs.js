@@ -98,8 +98,11 @@ function isScored(run) {
   return !["dspy", "job"].includes(run.kind) && run.metric !== NO_METRIC;
 }
 
+const isOptimisation = (run) => run.kind === "optimisation";
+
 async function showRun(id) {
   let run = await request(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
+  let hasPicked = false; // until the user picks a trial, the page follows the best one
   document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;
   for (const section of ["about", "rows"]) $(section).hidden = false;
   showCommands(`meshnode runs show ${run.run_id} --rows`, `meshnode.runs.load("${run.run_id}")`);
@@ -136,24 +139,41 @@ async function showRun(id) {
   };
 
   const refresh = async () => {
-    if (run.done !== drawn || run.trials.length) {
+    if (run.done !== drawn || isOptimisation(run)) {
       drawn = run.done;
       scores = await request(`/runs/${id}/scores`, { trial });
       $("spread").hidden = !scores.index.length || !isScored(run);
       setText($("spread-count"), `${formatNumber(scores.index.length)} examples`);
-      select(!run.trials.length);
+      select(true);
     }
     history.show(run);
     if (job) await job.refresh(run);
     else drawAbout(run);
   };
 
+  const showTrial = async (number) => {
+    if (number !== trial) {
+      trial = number;
+      rows.known.clear();
+      const found = await request(`/runs/${run.run_id}`, { trial });
+      if (number !== trial) return; // the user has picked another
+      run = found;
+      scores = await request(`/runs/${id}/scores`, { trial });
+      select();
+    }
+    drawTrials(run, pick, trial);
+    showCandidate(run, trial);
+    setText($("rows-title"), `Rows of trial ${trial}`);
+  };
+
   const pick = (number) => {
-    trial = number;
-    rows.known.clear();
-    showCandidate(run, number);
-    setText($("rows-title"), `Rows of trial ${number}`);
-    void refresh().catch(showError);
+    hasPicked = true;
+    void showTrial(number).catch(showError);
+  };
+
+  const update = async () => {
+    if (isOptimisation(run)) await showTrial(hasPicked ? trial : standingOf(run).best ?? 0);
+    await refresh();
   };
 
   let typed = 0;
@@ -169,20 +189,18 @@ async function showRun(id) {
   $("row-before").onclick = () => rows.open(rows.at - 1);
   $("row-after").onclick = () => rows.open(rows.at + 1);
 
-  if (run.trials.length) {
-    $("course").hidden = false;
-    drawTrials(run, pick);
-    addEventListener("resize", () => drawTrials(run, pick));
-    pick(run.summary.best ?? 0);
-  } else await refresh();
+  $("course").hidden = !isOptimisation(run);
+  if (isOptimisation(run)) addEventListener("resize", () => drawTrials(run, pick, trial));
+  await update();
   void initCompareForm(run);
   while (["queued", "running", "paused"].includes(runStatusOf(run))) {
     await new Promise((wake) => setTimeout(wake, POLL_MS));
     if (document.hidden) continue;
     try {
-      run = await request(`/runs/${run.run_id}`);
-      if (run.trials.length) drawTrials(run, pick);
-      await refresh();
+      const asked = trial, found = await request(`/runs/${run.run_id}`, { trial });
+      if (asked !== trial) continue;
+      run = found;
+      await update();
       $("trouble").hidden = true;
     } catch (error) {
       showError(error); // the run may be moving to another host
@@ -216,9 +234,8 @@ function drawHeading(run) {
 
 function drawAbout(run) {
   drawHeading(run);
-  const displayed = [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"]];
-  if (run.trials.length) displayed.push(["baseline", String(run.summary.base_score ?? "–")], ["trials", String(run.trials.length)]);
-  else displayed.push(["examples", formatNumber(run.done)], ["failed", String(run.failed)]);
+  const displayed = isOptimisation(run) ? optimisationStatsOf(run)
+    : [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"], ["examples", formatNumber(run.done)], ["failed", String(run.failed)]];
   if (isScored(run) && run.interval) displayed.push(["95 % interval", run.interval.map((bound) => bound.toFixed(2)).join(" to ")]);
   for (const [name, score] of Object.entries(run.summary.scores ?? {})) displayed.push([`score ${name}`, score.toFixed(2)]);
   if (run.summary.truncated) displayed.push(["truncated by max_tokens", String(run.summary.truncated)]);
@@ -227,7 +244,8 @@ function drawAbout(run) {
   if (run.summary.infrastructure_failed) displayed.push(["infrastructure failures", String(run.summary.infrastructure_failed)]);
   displayed.push(["metric", run.metric ?? "–"], ["duration", run.summary.seconds === undefined ? "–" : seconds(run.summary.seconds)], ["started", new Date(run.created * 1000).toLocaleString()]);
   if (run.by) displayed.push(["by", run.by]);
-  if (run.summary.spent) displayed.push(["spent", spentOf(run.summary.spent)]);
+  const spent = run.progress?.spent ?? run.summary.spent;
+  if (spent) displayed.push(["spent", spentOf(spent)]);
   if (run.models?.length) displayed.push(["models", formatModelUsage(run.models)]); // older releases do not send this field
   if (run.summary.nodes) displayed.push(["nodes", String(Object.keys(run.summary.nodes).length)]);
   drawStats($("about-figures"), displayed);

@@ -18,6 +18,20 @@ function ticksOf(low, high, count) {
   return Array.from({ length }, (_, i) => Number(((first + i) * step).toPrecision(12)));
 }
 
+// Clear a chart, and draw axes from 0 to `end` and around the scores. Returns the scales.
+function drawAxes(chart, end, scores, title, format = String) {
+  const width = widthOf(chart, 260), ticks = ticksOf(0, end, width < 600 ? 4 : 10), levels = ticksOf(Math.min(...scores), Math.max(...scores), 5);
+  const x = (value) => 58 + (value / ticks.at(-1)) * (width - 84), y = (score) => 214 - ((score - levels[0]) / (levels.at(-1) - levels[0])) * 202;
+  const label = (text, attributes) => make("text", { class: "mark", "text-anchor": "middle", ...attributes }, String(text));
+  chart.replaceChildren(
+    ...levels.flatMap((level) => [make("line", { class: "base", x1: 58, x2: width - 26, y1: y(level), y2: y(level) }), label(level, { x: 50, y: y(level) + 4, "text-anchor": "end" })]),
+    ...ticks.flatMap((tick) => [make("line", { class: "base", x1: x(tick), x2: x(tick), y1: 214, y2: 220 }), label(format(tick), { x: x(tick), y: 235 })]),
+    label(title, { x: (width + 32) / 2, y: 254 }),
+    label("score", { transform: "translate(12 113) rotate(-90)" }),
+  );
+  return { x, y };
+}
+
 class ScoreHistory {
   constructor() {
     this.evaluations = [];
@@ -55,19 +69,11 @@ class ScoreHistory {
   }
 
   drawChart(size, chosen) {
-    const chart = $("history-chart"), width = widthOf(chart, 260), scores = this.evaluations.map((one) => one.score);
+    const chart = $("history-chart"), scores = this.evaluations.map((one) => one.score);
     const span = Math.max(1, this.evaluations.at(-1).at - this.began);
     const [unit, length] = span > 7200 ? ["hours", 3600] : span > 120 ? ["minutes", 60] : ["seconds", 1];
     const timeOf = (one) => Math.max(0, one.at - this.began) / length;
-    const times = ticksOf(0, span / length, width < 600 ? 4 : 10), levels = ticksOf(Math.min(...scores), Math.max(...scores), 5);
-    const x = (time) => 58 + (time / times.at(-1)) * (width - 76), y = (score) => 214 - ((score - levels[0]) / (levels.at(-1) - levels[0])) * 202;
-    const label = (text, attributes) => make("text", { class: "mark", "text-anchor": "middle", ...attributes }, String(text));
-    chart.replaceChildren(
-      ...levels.flatMap((level) => [make("line", { class: "base", x1: 58, x2: width - 18, y1: y(level), y2: y(level) }), label(level, { x: 50, y: y(level) + 4, "text-anchor": "end" })]),
-      ...times.flatMap((time) => [make("line", { class: "base", x1: x(time), x2: x(time), y1: 214, y2: 220 }), label(time, { x: x(time), y: 235 })]),
-      label(`${unit} since the start`, { x: (width + 40) / 2, y: 254 }),
-      label("score", { transform: "translate(12 113) rotate(-90)" }),
-    );
+    const { x, y } = drawAxes(chart, span / length, scores, `${unit} since the start`);
     const followed = this.evaluations.filter((one) => one.examples === size);
     let best = -Infinity;
     const steps = followed.map((one, i) => `${i ? "H" : "M"}${x(timeOf(one))}${i ? "V" : " "}${y((best = Math.max(best, one.score)))}`);

@@ -23,9 +23,14 @@ function drawTradeoff(runs, urlOf) {
   });
   choice.onchange = () => drawTradeoff(runs, urlOf);
   const [, shown] = groups.find(([key]) => key === choice.value) ?? groups[0];
-  const chart = $("tradeoff-chart"), width = widthOf(chart, 260);
-  const scores = shown.flatMap((run) => run.interval ?? [run.score]), low = Math.min(...scores), high = Math.max(...scores, low + 1);
-  const most = Math.max(...shown.map((run) => run.cost_usd)) || 1;
+  drawScoreAgainstCost($("tradeoff-chart"), shown.map((run) => ({ ...run, cost: run.cost_usd, label: labelOf(run), open: () => location.assign(urlOf(run)) })));
+}
+
+// shown: points, each with a score, an interval, a cost, a label, and `open`, which a click calls.
+function drawScoreAgainstCost(chart, shown) {
+  const width = widthOf(chart, 260);
+  const scores = shown.flatMap((point) => point.interval ?? [point.score]), low = Math.min(...scores), high = Math.max(...scores, low + 1);
+  const most = Math.max(...shown.map((point) => point.cost)) || 1;
   const x = (cost) => 62 + (cost / most) * (width - 92), y = (score) => 222 - ((score - low) / (high - low)) * 204;
   chart.replaceChildren();
   for (const share of [0, 0.5, 1]) {
@@ -37,17 +42,17 @@ function drawTradeoff(runs, urlOf) {
     );
   }
   const labelled = [];
-  for (const run of [...shown].sort((a, b) => b.score - a.score)) {
-    const isBeaten = shown.some((other) => other.score >= run.score && other.cost_usd <= run.cost_usd && (other.score > run.score || other.cost_usd < run.cost_usd));
-    const [from, to] = run.interval ?? [run.score, run.score], cx = x(run.cost_usd), cy = y(run.score);
-    const text = `${labelOf(run)}: score ${run.score.toFixed(2)}, ${usd(run.cost_usd)}`;
+  for (const point of [...shown].sort((a, b) => b.score - a.score)) {
+    const isBeaten = shown.some((other) => other.score >= point.score && other.cost <= point.cost && (other.score > point.score || other.cost < point.cost));
+    const [from, to] = point.interval ?? [point.score, point.score], cx = x(point.cost), cy = y(point.score);
+    const text = `${point.label}: score ${point.score.toFixed(2)}, ${usd(point.cost)}`;
     const dot = make("circle", { class: isBeaten ? "dot-one" : "dot-best", cx, cy, r: 6, tabindex: 0, role: "link", "aria-label": text }, make("title", {}, text));
-    dot.onclick = () => { location.href = urlOf(run); };
+    dot.onclick = point.open;
     dot.onkeydown = (event) => event.key === "Enter" && dot.onclick();
     chart.append(make("line", { class: "whisker", x1: cx, x2: cx, y1: y(from), y2: y(to) }), dot);
     if (labelled.some(([left, top]) => Math.abs(left - cx) < 150 && Math.abs(top - cy) < 14)) continue; // it would overlap
     labelled.push([cx, cy]);
     const side = cx > width / 2 ? -1 : 1;
-    chart.append(make("text", { class: "mark", x: cx + 10 * side, y: cy + 4, "text-anchor": side > 0 ? "start" : "end" }, truncate(labelOf(run), 24)));
+    chart.append(make("text", { class: "mark", x: cx + 10 * side, y: cy + 4, "text-anchor": side > 0 ? "start" : "end" }, truncate(point.label, 32)));
   }
 }

@@ -1,26 +1,47 @@
-// Optimisation view: score per trial, parameter importance and each candidate's state.
+// Optimisation view: the best score against dollars spent, the candidates, and each one's instructions and state.
 "use strict";
 
-function drawTrials(run, pick) {
-  const scored = run.trials.filter((one) => one.collected === undefined);
-  let best = -Infinity;
-  const most = Math.max(...scored.map((one) => one.score), 1), least = Math.min(...scored.map((one) => one.score), most);
-  const low = Math.max(0, least - (most - least) * 0.1), high = most + (most - low) * 0.05 || 1;
-  const chart = $("course-chart"), width = widthOf(chart, 220);
-  const x = (i) => 46 + (i / Math.max(1, scored.length - 1)) * (width - 60), y = (score) => 192 - ((score - low) / (high - low || 1)) * 176;
-  let line = "";
-  chart.replaceChildren();
-  for (const mark of [low, (low + high) / 2, high]) chart.append(make("line", { class: "base", x1: 46, x2: width - 14, y1: y(mark), y2: y(mark) }), make("text", { x: 40, y: y(mark) + 4, class: "mark", "text-anchor": "end" }, mark.toFixed(1)));
-  scored.forEach((one, i) => {
-    const better = one.score > best;
-    best = Math.max(best, one.score);
-    line += `${i ? `H${x(i).toFixed(1)}V` : `M${x(i).toFixed(1)} `}${y(best).toFixed(1)}`;
-    const dot = make("circle", { cx: x(i), cy: y(one.score), r: better ? 5 : 3.5, class: one.error ? "dot-bad" : better ? "dot-best" : "dot-one" }, make("title", {}, `trial ${one.number}: ${one.score}`));
-    dot.addEventListener("click", () => pick(one.number));
-    chart.append(dot);
-  });
-  chart.append(make("path", { class: "best", d: line }));
-  set(chart, "aria-label", `Score of ${scored.length} trials, from ${least} to ${most}`);
+const MAX_TRIAL_ROWS = 200;
+
+// Return a run's scored trials. While it runs, its progress report also has those that are not stored yet.
+function candidatesOf(run) {
+  const stored = run.trials.filter((one) => one.collected === undefined);
+  const found = new Map(stored.map((one) => [one.number, { ...one, status: one.dropped ? "dropped" : "done" }]));
+  for (const one of run.progress?.trials ?? []) {
+    if (one.status !== "running" || runStatusOf(run) === "running") found.set(one.number, { ...found.get(one.number), ...one });
+  }
+  return [...found.values()].sort((a, b) => a.number - b.number);
+}
+
+// Return the best trial so far, its score, and the base's; with none, an empty object.
+function standingOf(run) {
+  if (run.summary.best !== undefined) return run.summary;
+  if (run.progress?.done) return run.progress;
+  const done = candidatesOf(run).filter((one) => one.status === "done"), [best] = [...done].sort((a, b) => b.score - a.score);
+  return best ? { best: best.number, score: best.score, base_score: done.find((one) => one.number === 0)?.score } : {};
+}
+
+// Return an optimisation's figures for `drawStats`, the held-out score first.
+function optimisationStatsOf(run) {
+  const { held_out: test } = run.summary, { score, base_score: base } = standingOf(run), candidates = candidatesOf(run);
+  const range = (bounds) => bounds.map((bound) => bound.toFixed(2)).join(" to ");
+  const counted = (status) => candidates.filter((one) => one.status === status).length;
+  return [
+    test && [`held-out score, on ${formatNumber(test.examples)} examples`, test.score.toFixed(2)],
+    test?.interval && ["its 95 % interval", range(test.interval)],
+    test && [test.established ? "against the base" : "against the base: not established", `${test.difference > 0 ? "+" : ""}${test.difference.toFixed(2)} (${range(test.difference_interval)})`],
+    [test ? "score in the search" : "score", score?.toFixed(2) ?? "–"],
+    run.progress?.is_testing && ["held-out score", "testing"],
+    ["baseline", base?.toFixed(2) ?? "–"],
+    ["trials", run.progress ? `${run.progress.done} of ${run.progress.budget}` : String(run.trials.length)],
+    counted("dropped") && ["dropped early", String(counted("dropped"))],
+  ].filter(Boolean);
+}
+
+function drawTrials(run, pick, picked) {
+  const candidates = candidatesOf(run), { best } = standingOf(run);
+  drawCourse(candidates, run.progress?.spent?.usd ?? run.summary.spent?.usd ?? 0, pick, picked);
+  drawModelTradeoff(run.trade_offs ?? [], pick);
   $("importance-none").hidden = run.importance.length > 0;
   sync($("importance"), run.importance, (one) => one.setting, () => make("li", {}, make("b"), make("progress", { max: 1 }), make("span", { class: "aside" })), (item, one) => {
     setText(item.children[0], one.setting);
@@ -28,25 +49,77 @@ function drawTrials(run, pick) {
     set(item.children[1], "aria-label", `${one.setting}: ${Math.round(100 * one.share)} % of the variance`);
     setText(item.children[2], `${Math.round(100 * one.share)} % · best ${isolate(truncate(plain(one.best), 60))} (mean ${one.mean})`);
   });
-  const ranked = [...scored].sort((a, b) => b.score - a.score || a.number - b.number).slice(0, 200);
+  const statusOf = (one) => (one.number === best && one.status === "done" ? "best" : one.status);
+  const place = (one) => ["best", "running", "done", "dropped"].indexOf(statusOf(one));
+  const ranked = [...candidates].sort((a, b) => place(a) - place(b) || b.score - a.score || a.number - b.number).slice(0, MAX_TRIAL_ROWS);
   sync($("trial-rows"), ranked, (one) => one.number, (one) => {
     const button = make("button", { type: "button", class: "quiet" });
     button.addEventListener("click", () => pick(one.number));
-    return make("tr", {}, make("td", { class: "n" }, button), make("td", { class: "n" }), make("td", { class: "n" }), make("td", { class: "value" }), make("td", { class: "soft" }));
+    return make("tr", {}, make("td", { class: "n" }, button), ...["n", "n", "status", "n", "n", "value", "soft"].map((name) => make("td", { class: name })));
   }, (row, one) => {
-    const [number, score, demos, settings, from] = row.children;
+    const [number, score, examples, status, cost, demos, settings, from] = row.children;
+    const instructions = typeof one.instructions === "string" ? [one.instructions] : Object.values(one.instructions ?? {});
     setText(number.firstChild, String(one.number));
     setText(score, one.score.toFixed(2));
-    setText(demos, String(one.demos));
-    setText(settings, [...Object.entries(one.variables ?? {}).map(([name, value]) => `${name}=${isolate(truncate(plain(value), 60))}`), isolate(truncate(one.instructions ?? "", 120))].filter(Boolean).join(" · "));
+    setText(examples, one.examples === undefined ? "" : formatNumber(one.examples));
+    setText(status, statusOf(one));
+    setText(cost, typeof one.usd_per_1000 === "number" ? usd(one.usd_per_1000) : "–");
+    setText(demos, String(one.demos ?? ""));
+    setText(settings, [one.model && isolate(one.model), ...Object.entries(one.variables ?? {}).map(([name, value]) => `${name}=${isolate(truncate(plain(value), 60))}`), ...instructions.map((text) => isolate(truncate(plain(text), 120 / instructions.length)))].filter(Boolean).join(" · "));
     setText(from, one.error ?? one.note);
     set(row, "class", one.error ? "gone" : null);
+    set(row, "data-status", statusOf(one));
+    set(row, "aria-current", one.number === picked && "true");
   });
 }
 
+// Plot each ended trial at the dollars that the run had spent by then, or in order if nothing has a price.
+function drawCourse(candidates, spent, pick, picked) {
+  const ended = candidates.filter((one) => one.status !== "running"), isPriced = ended.some((one) => one.spent_usd);
+  const at = (one) => (isPriced ? one.spent_usd ?? 0 : one.number), chart = $("course-chart");
+  setText($("course-title"), `Best score against ${isPriced ? "dollars spent" : "trials"}`);
+  set(chart, "display", ended.length ? null : "none");
+  if (!ended.length) return;
+  ended.sort((a, b) => at(a) - at(b) || a.number - b.number);
+  const scores = ended.map((one) => one.score), end = Math.max(at(ended.at(-1)), isPriced ? spent : 1);
+  const { x, y } = drawAxes(chart, end, scores, isPriced ? "dollars spent" : "trial", isPriced ? usd : (tick) => (Number.isInteger(tick) ? tick : ""));
+  let best = -Infinity, line = "";
+  const dots = ended.map((one) => {
+    const isDropped = one.status === "dropped", isBetter = !isDropped && one.score > best;
+    if (isBetter) line += `${line ? "H" : "M"}${x(at(one))}${line ? "V" : " "}${y((best = one.score))}`;
+    const kind = one.error ? "dot-bad" : isDropped ? "dot-dropped" : isBetter ? "dot-best" : "dot-one";
+    const title = `trial ${one.number}: ${one.score}${isDropped ? `, dropped after ${one.examples} examples` : ""}`;
+    const dot = make("circle", { cx: x(at(one)), cy: y(one.score), r: isBetter ? 5 : 3.5, class: `${kind}${one.number === picked ? " dot-chosen" : ""}` }, make("title", {}, title));
+    dot.addEventListener("click", () => pick(one.number));
+    return dot;
+  });
+  chart.append(make("path", { class: "best", d: line && `${line}H${x(end)}` }), ...dots);
+  set(chart, "aria-label", `Score of ${ended.length} trials; the best is ${best}${isPriced ? ` after ${usd(end)}` : ""}`);
+}
+
+function drawModelTradeoff(points, pick) {
+  const priced = points.filter((one) => one.usd_per_1000 !== null);
+  $("models-tradeoff").hidden = priced.length < 2;
+  if (priced.length < 2) return;
+  drawScoreAgainstCost($("models-chart"), priced.map((one) => ({
+    ...one, cost: one.usd_per_1000, label: `${one.model ?? "own model"}, trial ${one.trial}`, open: () => pick(one.trial),
+  })));
+}
+
+// `run` must have been requested for this trial, so that it has the trial's diff.
 function showCandidate(run, number) {
-  const one = run.trials.find((each) => each.number === number);
+  const one = candidatesOf(run).find((each) => each.number === number);
   if (!one) return;
   setText($("candidate-title"), `Trial ${number}, score ${one.score}`);
-  setText($("candidate"), pretty(one.state));
+  setText($("candidate"), one.state === undefined ? "Its state appears with the run's next checkpoint." : pretty(one.state));
+  const diffs = (run.progress?.best === number ? run.progress.instruction_diffs : run.instruction_diffs) ?? [];
+  const shown = JSON.stringify([number, diffs]), list = $("instruction-diffs");
+  if (list.displayed === shown) return; // keeps the user's selection and scroll position
+  list.displayed = shown;
+  $("instructions").hidden = !diffs.length;
+  setText($("instructions-title"), `Instructions of trial ${number}, against the original`);
+  list.replaceChildren(...diffs.flatMap(({ predictor, changes }) => [
+    ...(predictor ? [make("h4", {}, predictor)] : []),
+    make("pre", { class: "diff", tabindex: 0 }, ...changes.map(([kind, text]) => make({ removed: "del", added: "ins" }[kind] ?? "span", {}, text))),
+  ]));
 }
