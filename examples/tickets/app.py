@@ -1,24 +1,38 @@
-"""The app of docs/tutorial.md: routes a support ticket to a team."""
+"""The app of docs/tutorial.md: a DSPy program that routes a support ticket to a team, and its metric."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from typing import Any
+
+import dspy
 
 import meshnode
 
 app = meshnode.App()
 
-DEMOS = [{"ticket": "Please refund my last payment", "answer": "billing"}]
+
+class Triage(dspy.Signature):
+    """Name the team that handles the ticket: billing, accounts or shipping."""
+
+    ticket: str = dspy.InputField()
+    answer: str = dspy.OutputField()
+
+
+@app.lm
+def default_model() -> dspy.LM:
+    """Use the model that models.toml calls `small`."""
+    return dspy.LM("mesh/small", max_tokens=50, cache=False)
 
 
 @app.program("triage")
-def triage() -> Callable[..., dict[str, str]]:
-    """Build the program. Its state holds the demos that the prompt shows."""
+def triage() -> dspy.Module:
+    """Build the program. Optimisers change its instructions and demos."""
+    return dspy.Predict(Triage)
 
-    def run(inputs: Mapping[str, Any], session: Any, state: Mapping[str, Any] | None = None) -> dict[str, str]:
-        shown = [f"Ticket: {one['ticket']}\nTeam: {one['answer']}" for one in (state or {}).get("demos", DEMOS)]
-        prompt = ["Name the team: billing, accounts or shipping.", *shown, f"Ticket: {inputs['ticket']}\nTeam:"]
-        return {"answer": session.models.chat("small", "\n\n".join(prompt), max_tokens=5).text.strip()}
 
-    return run
+@app.metric("routed")
+def routed(example: Any, prediction: Any) -> dspy.Prediction:
+    """Score a prediction, and explain the score to GEPA's reflection model."""
+    if prediction.answer.strip().lower() == example.answer:
+        return dspy.Prediction(score=1.0, feedback="Correct.")
+    return dspy.Prediction(score=0.0, feedback=f"Wrong: the {example.answer} team handles tickets like this one.")

@@ -54,12 +54,16 @@ def test_tutorial(tmp_path):
             wait_until(lambda url=url: responds(url), url)
 
         table = shell(compare).stdout
-        assert re.search(r"small.* 16\.67", table), table
-        assert re.search(r"big.* 16\.67", table), table
+        assert re.search(r"small.* 0\.00", table), table
+        assert re.search(r"big.* 0\.00", table), table
 
-        assert "the budget was used up" in shell(optimise).stderr
-        spent = json.loads(shell("meshnode spend --by run --json").stdout)
-        assert 0.015 < max(run["usd"] for run in spent) <= 0.02
+        def reflections():
+            spent = json.loads(shell("meshnode spend --by model --json").stdout)
+            return sum(one["calls"] for one in spent if one["model"] == "big")
+
+        before = reflections()
+        assert "held-out score" in shell(optimise).stdout
+        assert reflections() > before
 
         assert re.search(r"which is +better", shell(check).stdout)
         assert "version 1: best.json" in shell(promote).stdout
