@@ -38,6 +38,7 @@ DEFERRED = {
     "meshnode.errors": ("channels.errors",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.evaluation.datasets.workbook": ("openpyxl",),
+    "meshnode.optimisation.reflective.strategy": ("meshnode.optimisation.reflective.adapter",),
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
     "meshnode.core.host.system_info": ("psutil",),

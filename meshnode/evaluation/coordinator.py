@@ -75,8 +75,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     local_slots: how many tasks this process runs at once, if its node does not say.
     window: how far beyond the oldest unfinished example to read, at least.
     seed: seeds the scheduler's random choices.
-    pace: awaited before each send, retries included.
-    lane: see `RunTask`.
+    pace: awaited before each send, retries included. lane: see `RunTask`.
     good_examples: shared by the trials of an optimisation, where a trial in which nothing succeeds just scores 0.
     traced: rows keep their account, whose steps have the metric's feedback. Needs a journal.
     """
@@ -510,20 +509,19 @@ class Evaluation:
         pending = self._pending.pop(row.index)
         reply, digest = pending.reply or pending.kept, digest_of(pending.packed)
         facts = () if reply is None else facts_of(reply, row.node)
+        seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
         row = replace_in(
             row,
             facts=self._conditions.to_store(facts, has_failed=row.error is not None),
             truncated=reply is not None and reply.observed is not None and reply.observed.truncated,
-            uses=() if reply is None or reply.account is None else reply.account.uses,
-            account=reply.account if reply is not None and self._settings.traced else None,
+            uses=() if account is None else account.uses,
+            account=account if self._settings.traced else None,
         )
-        written = partial(then, row, digest)
         if self._journal is None:
-            written(None)
+            then(row, digest, None)
         else:
-            seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
             whole = replace_in(row, example=pending.packed, seconds=seconds, at=time.time(), account=account)
-            self._journal.add(whole, digest, written)
+            self._journal.add(whole, digest, partial(then, row, digest))
 
     def _written(self, row: Row, digest: bytes, error: Exception | None) -> None:
         if error is not None:

@@ -34,7 +34,7 @@ class Reflection(NamedTuple):
 
 async def run_reflection(backend: Backend, task: RunTask) -> TaskReply:
     """Send a reflection's prompt to its model, on the account of the task's run."""
-    model, fields = unpack(task.example)["model"], from_json(task.state or b"")
+    model, fields = unpack(task.example)["model"], from_json(task.state or b"", dict[str, Any])
     origin, started = Origin(user=task.user, program=task.program, run=task.run_id), time.perf_counter()
     try:
         response = await python_api.chat(partial(_send, backend, origin), model, **fields)

@@ -67,6 +67,13 @@ def test_each_step_gets_its_own_feedback_from_the_programs_model(optimize, model
     assert model.requests.keys() == {"small"}
 
 
+def test_with_a_target_it_goes_on_to_the_cheaper_model(optimize):
+    result = optimize(models=["big", "small"], target=100, options={"width": 1, "minibatch": 16})
+    reflected = [trial.candidate.state["mesh_model"] for trial in result.trials if trial.candidate.note == "reflected"]
+    assert reflected == ["big", "small"]
+    assert (result.meets_target, result.state["mesh_model"]) == (True, "small")
+
+
 def test_without_feedback_it_shows_the_expected_outputs_and_gives_up(optimize, model):
     result = optimize(metric="exact", options={"width": 1, "patience": 2})
     assert (len(result.trials), len(model.reflections), result.complete) == (1, 2, True)
@@ -118,6 +125,7 @@ def test_a_failing_reflection_model_ends_the_run_until_it_works(optimize, model,
         ({"reflection_model": "bgi"}, UnknownMethod, "no model 'bgi'"),
         ({"options": {"width": 0}}, InvalidInput, "width is 0"),
         ({"program": "stateless"}, InvalidInput, "takes no state"),
+        ({"options": {"reflection_model": 1}}, InvalidInput, "a model's name"),
         ({"train": []}, InvalidInput, "training examples"),
         ({"base": {"instructions": [1]}}, InvalidInput, "must be a string"),
     ],
