@@ -47,7 +47,7 @@ def draw_many(space: Space, rng: random.Random, count: int) -> list[dict[str, An
         for state, value in zip(states, _in_turns(values, rng), strict=False):
             state[axis] = value
     if space.target is not None and space.groups is not None:  # the starting candidates have the full sets
-        pairs = list(product(space.models or [None], sorted({max(1, space.shown // part) for part in PARTS[1:]})))
+        pairs = list(product(space.models or [""], sorted({max(1, space.shown // part) for part in PARTS[1:]})))
         for state, (model, size) in zip(states, rng.sample(pairs, len(pairs)), strict=False):
             state.update({"demos": space.groups.typical(size, rng)} | ({MODEL: model} if model else {}))
     for name, domain in sorted(space.variables.items()):
