@@ -113,6 +113,7 @@ class Replica:
         self._settings = settings or Settings(reserve_ticks=1)
         instance = 1 + rng.getrandbits(62)
         self.core = Raft(node_id, self._settings, rng, store.stored, instance)  # read-only for other classes
+        self._replayed_index = self.core.state.log.last_index  # a format raised up to here is not news
         self._driver: Driver[Effect | SendResponse] = Driver(
             self, self._perform, tick_s=TICK_S, failed=failed, rest=self.core.rest
         )
@@ -440,7 +441,9 @@ class Replica:
         outcomes, stretches, changes = apply_entries(machine, first, entries)
         if machine.format > formats.NEWEST:  # after a downgrade this replica would diverge
             raise ConsensusError(formats.too_new(machine.format))
-        if machine.format != former_format:
+        if machine.format != former_format and any(
+            entry.data.startswith(formats.PREFIX) for entry in entries[max(0, self._replayed_index + 1 - first) :]
+        ):
             log.info(
                 "state format raised for a feature's first use; releases that lack it can no longer run on this data",
                 format=machine.format,
