@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
@@ -38,12 +39,16 @@ from meshnode.optimisation.base_state import default_base
 from meshnode.optimisation.options import DetachedOptimizeOptions
 from meshnode.optimisation.request import MAX_TRIALS, optimisation_request
 from meshnode.optimisation.request import prepare as prepare_optimisation
+from meshnode.optimisation.search_space import SEARCH_VERSION
 from meshnode.optimisation.state_precheck import BuildOnly
 from meshnode.programs.tasks.run_code import CODE
 from meshnode.workers.deploy.pinning import deployed_code
 
+log = structlog.get_logger("meshnode.detached")
+
 BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
 ABORT_S = 10.0
+NEWER_OPTIONS = frozenset({"race", "test", "test_share", "models", "target", "reflection_model"})  # see `Member.races`
 
 
 class Submitter:
@@ -79,6 +84,7 @@ class Submitter:
         """Submit an optimisation, as `evaluate` does."""
         options, settings = _split_options(DetachedOptimizeOptions, given, budget_means="max_trials")
         request = optimisation_request(program, options)
+        version = self._search_version(options)
         # The base is stored, because the promotion may be rolled back before a failover.
         base = await default_base(self._mesh, program, None, None) if request.base is None else request.base
         options |= {"base": base, "instructions": list(request.instructions), "variables": request.variables}
@@ -93,8 +99,20 @@ class Submitter:
         as_stored = replace(optimisation_request(program, inputs.decode_options(stored)), name=request.name)
         examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
         pins = Pins(self._mesh, self._engine.variables)
-        search = await prepare_optimisation(self._mesh, program, examples, as_stored, pins, check_s=BUILD_S)
+        search = await prepare_optimisation(self._mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)
         return await self._submit(search.run, settings, request.budget_usd, stored, examples)
+
+    def _search_version(self, options: Mapping[str, Any]) -> int:
+        """Return the newest `Space.version` that every node can take over. Raises InvalidInput."""
+        if not (older := sorted(member.name for member in self._placement.candidates() if not member.races)):
+            return SEARCH_VERSION
+        if newer := sorted(options.keys() & NEWER_OPTIONS):
+            raise InvalidInput(
+                f"{older[0]} could take this run over, but its release has no option {newer[0]!r}; upgrade it, or run "
+                "the optimisation attached"
+            )
+        log.warning(f"this run will neither race nor keep a test split, because {older[0]} runs an earlier release")
+        return 1
 
     async def commit(
         self,

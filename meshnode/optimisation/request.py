@@ -184,6 +184,10 @@ async def prepare(
         identity |= {"examples": f"{identity['examples']} v{version}", "race": request.race, "test": _digest(test)}
         if (size := size_of(space)) is not None and is_built_in:
             strategy = _without_repeats(strategy, space, request)
+            if max_trials <= size <= MAX_FIELD and request.run is None:
+                log.warning(
+                    f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all"
+                )
             max_trials = min(max_trials, size + 1)
     details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
     if pins and request.pin_variables and request.run is None:
@@ -200,6 +204,10 @@ async def _divide(
         _split(examples, request.seed) if is_halved else (examples, [] if train is None else await read_all(train))
     )
     if request.test is not None:
+        if version == 1:
+            raise InvalidInput(
+                "an earlier release started this run without a test set; leave it out, or start a new run"
+            )
         given = await read_all(request.test)
         if not (test := unseen(given, [*scored, *training])):
             raise InvalidInput("the test set has no example that the search does not use; give separate examples")
@@ -208,7 +216,7 @@ async def _divide(
         return scored, training, test
     count = int(request.test_share * len(examples)) if version > 1 else 0
     if is_halved:
-        training, test = split_off(training, count, scored, request.seed)
+        training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
     else:
         scored, test = split_off(scored, count, training, request.seed)
     return scored, training, test

@@ -17,9 +17,9 @@ from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.outage_handler import GoodExample, GoodExamples
+from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.results import Row, Spent, percent, plain
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimisation.rate_limiter import RunRateLimiter
@@ -115,13 +115,13 @@ class TrialRunner:
             return
         own = state.get("variables") or ()
         self._evaluated += evaluation.evaluated
-        for row in evaluation.rows.values():
+        for _, row in sorted(evaluation.rows.items()):
             facts = (UNRECORDED,) if row.facts is None else row.facts
             self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
 
     def slots(self) -> int:
         """Return the number of worker slots that can run the program."""
-        return sum(one.slots for one in self._mesh.members() if can_run(one, self._program, self._request.tags))
+        return slots_for(self._mesh, self._program, self._request.tags)
 
     def has_called(self, model: str) -> bool:
         """Return whether a closed evaluation has sent a request to this model."""
@@ -176,7 +176,7 @@ class TrialRunner:
         totals = [self.spent, *(batch.spent for batch in evaluation.running.values())]  # each is that of the whole run
         if evaluation.last is not None:
             totals.append(evaluation.last.spent)
-            self.warnings.update(evaluation.last.warnings)
+        self.warnings |= evaluation.warnings
         self.spent = max(filter(None, reversed(totals)), key=lambda spent: (spent.calls, spent.usd), default=None)
         self._on_change()
 

@@ -15,6 +15,7 @@ import pytest
 
 import meshnode
 from consensus.machines.runs import RunRecord
+from meshnode.cluster.membership import release_info
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.detached import inputs, ownership
 from meshnode.detached.api import RunHandle
@@ -160,6 +161,20 @@ async def test_an_optimisation_survives_its_owner(lab: Lab) -> None:
     attached = await lab.nodes["c"].optimize("echo", EXAMPLES, keep=False, **options)
     assert (result.trials, result.evaluated) == (attached.trials, attached.evaluated - 20)
     assert result.held_out == attached.held_out is not None
+
+
+async def test_an_optimisation_does_not_race_while_an_earlier_release_could_take_it_over(lab: Lab) -> None:
+    lab.gate.set()
+    node = await lab.start("a")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delitem(release_info._TRAIT_LETTERS, "races")
+        await lab.start("old")
+    await until(lambda: len(node.members()) == 2)
+    options: dict[str, Any] = {"max_demos": 0, "variables": {"k": [1]}, "max_trials": 3}
+    with pytest.raises(InvalidInput, match="old could take this run over, but its release has no option 'race'"):
+        await node.detached.optimize("echo", EXAMPLES, race=True, **options)
+    result = await (await node.detached.optimize("echo", EXAMPLES, **options)).wait()
+    assert (result.held_out, [trial.examples for trial in result.trials]) == (None, [40] * 3)
 
 
 async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
