@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Unpack
@@ -34,9 +34,8 @@ from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for
-from meshnode.evaluation.store import default_url
-from meshnode.evaluation.store.runs import is_generated_id, runs_in_mesh
-from meshnode.evaluation.variant_race import RaceProgress, race_variants
+from meshnode.evaluation.store.runs import runs_in_mesh
+from meshnode.evaluation.variant_race import race_variants
 from meshnode.mesh import Member, MemberChange, Mesh
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
@@ -50,6 +49,7 @@ from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_client import job_code
 from meshnode.node.member_directory import MemberDirectory
+from meshnode.node.run_defaults import with_defaults
 from meshnode.optimisation.optimizer import run_optimisation
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.promotion import Programs
@@ -458,18 +458,14 @@ class Node:
             return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def race(
-        self,
-        program: str,
-        examples: Examples,
-        variants: Mapping[str, Mapping[str, Any]],
-        *,
-        on_progress: Callable[[RaceProgress], None] | None = None,
-        **options: Any,
+        self, program: str, examples: Examples, variants: Mapping[str, Mapping[str, Any]], **options: Any
     ) -> dict[str, EvaluationResult]:
         """Evaluate several variants, dropping those that trail. Returns their results; a dropped one's is incomplete.
 
-        variants: the options of `evaluate` that differ, such as `model` or `state`, by label. options: the shared ones.
+        variants: the options of `evaluate` that differ, such as `model` or `state`, by label. options: the shared ones;
+        `on_progress` gets a `RaceProgress`.
         """
+        on_progress = options.pop("on_progress", None)
         given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
         requests = {label: evaluation_request(program, one) for label, one in given.items()}
         with self._run_scope(f"race {program}"):
@@ -513,13 +509,9 @@ class Node:
         return view_for(self.mesh, stored_code.get() or await deployed_code(self.mesh, program), [program])
 
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Add this node's defaults to a run's options, and resolve the name of a run to resume as the mesh does."""
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        options: dict[str, Any] = {"keep": True, "task_timeout_s": self._task_timeout(str(program)), **given}
-        if isinstance(run := options.get("run"), str) and not is_generated_id(run) and _is_default(options.get("runs")):
-            options["run"] = await MeshRuns(self, "local").find_here(run)
-        return options
+        return await with_defaults(MeshRuns(self, "local"), self._task_timeout(str(program)), given)
 
     def _task_timeout(self, program: str) -> float:
         """Return the default task timeout: the program's own, or else the configured one."""
@@ -557,7 +549,3 @@ class Node:
         finally:
             if self._stack is not None:
                 await self._stack.aclose()
-
-
-def _is_default(runs: object) -> bool:
-    return runs is None or (isinstance(runs, str) and runs == default_url())

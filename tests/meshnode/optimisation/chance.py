@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from meshnode.core.serialization import pack, unpack
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.optimisation.optimizer import optimize
 from meshnode.optimisation.results import OptimisationResult
@@ -30,6 +31,8 @@ class Chance:
         self._free = asyncio.Semaphore(slots)
 
     async def answer(self, task: RunTask) -> TaskReply:
+        if unpack(task.example) is None:  # a check that the program can be built
+            raise InvalidInput("its inputs are a mapping by name, not a NoneType")
         skill = msgspec.json.decode(task.state or b"{}").get("variables", {}).get("skill", BASE_SKILL)
         n = unpack(task.example)["n"]
         async with self._free:

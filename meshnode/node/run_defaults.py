@@ -1,0 +1,22 @@
+"""Completes the options of an evaluation or optimisation with a node's defaults."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from meshnode.evaluation.store import default_url
+from meshnode.evaluation.store.runs import is_generated_id
+from meshnode.server.mesh_runs import MeshRuns
+
+
+async def with_defaults(runs: MeshRuns, task_timeout_s: float, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the defaults to a run's options, and resolve the name of a run to resume as the mesh does."""
+    options: dict[str, Any] = {"keep": True, "task_timeout_s": task_timeout_s, **given}
+    if isinstance(run := options.get("run"), str) and not is_generated_id(run) and _is_default(options.get("runs")):
+        options["run"] = await runs.find_here(run)
+    return options
+
+
+def _is_default(runs: object) -> bool:
+    return runs is None or (isinstance(runs, str) and runs == default_url())
