@@ -49,7 +49,7 @@ from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_client import job_code
 from meshnode.node.member_directory import MemberDirectory
-from meshnode.node.run_defaults import with_defaults
+from meshnode.node.run_defaults import task_timeout, with_defaults
 from meshnode.optimisation.optimizer import run_optimisation
 from meshnode.optimisation.options import OptimizeOptions
 from meshnode.optimisation.promotion import Programs
@@ -112,7 +112,7 @@ class Node:
         self._admission = Admission(self.node_id, self.name)
         self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
-        self.programs = Programs(self.mesh, lambda: self.app, self._task_timeout)  # promotion and single calls
+        self.programs = Programs(self.mesh, lambda: self.app, lambda name: task_timeout(self.app, self.config, name))
         self.active_evaluations = ActiveEvaluations()
         self._failed_writes = failed_writes.FailedWrites()
         self._job_code: RunCode | None = None
@@ -511,12 +511,7 @@ class Node:
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        return await with_defaults(MeshRuns(self, "local"), self._task_timeout(str(program)), given)
-
-    def _task_timeout(self, program: str) -> float:
-        """Return the default task timeout: the program's own, or else the configured one."""
-        declared = self.app.time_limits.get(program) if self.app is not None else None
-        return (declared.timeout_s if declared is not None else None) or self.config.task_timeout_s
+        return await with_defaults(MeshRuns(self, "local"), task_timeout(self.app, self.config, str(program)), given)
 
     @contextmanager
     def _run_scope(self, span: str) -> Iterator[None]:

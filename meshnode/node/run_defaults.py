@@ -5,9 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from meshnode.core.config.node import Config
 from meshnode.evaluation.store import default_url
 from meshnode.evaluation.store.runs import is_generated_id
+from meshnode.programs.app import App
 from meshnode.server.mesh_runs import MeshRuns
+
+
+def task_timeout(app: App | None, config: Config, program: str) -> float:
+    """Return the default task timeout: the program's own, or else the configured one."""
+    declared = app.time_limits.get(program) if app is not None else None
+    return (declared.timeout_s if declared is not None else None) or config.task_timeout_s
 
 
 async def with_defaults(runs: MeshRuns, task_timeout_s: float, given: Mapping[str, Any]) -> dict[str, Any]:

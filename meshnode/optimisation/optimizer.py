@@ -399,7 +399,7 @@ class Optimizer:
         if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
             return
         self._is_testing = True
-        best, order = best_of(self._trials()).number, shuffled(len(self._test), self._request.seed)
+        best, order = best_of(self._trials()).number, range(len(self._test))
         evaluations = {
             number: await self._runner.open(TEST_TRIALS + number, self.done[number].candidate.state, self._test)
             for number in dict.fromkeys((0, best))
