@@ -46,7 +46,7 @@ def cluster(tmp_path, model):
 
 def optimize(cluster, program, *options):
     data, test = (str(cluster.folder / f"{name}.jsonl") for name in ("data", "test"))
-    return ("optimize", program, data, "--test", test, "--max-demos", "0", *options)
+    return ("optimize", program, data, "--test", test, "--demos", "0", *options)
 
 
 @contextmanager
