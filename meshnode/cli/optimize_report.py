@@ -101,7 +101,9 @@ def print_trials(trials: list[dict[str, Any]]) -> None:
     print_table(("#trial", "#score", "examples", "#failed", *parts, "from"), rows)
 
 
-def _short(text: str, width: int = 30) -> str:
+def _short(value: object, width: int = 30) -> str:
+    """Put a value on one line. Instructions may be a mapping by predictor."""
+    text = "; ".join(map(str, value.values())) if isinstance(value, dict) else str(value)
     line = " ".join(text.split())
     return line if len(line) <= width else line[: width - 1] + "…"
 

@@ -16,7 +16,7 @@ MAX_CHARS = 8000  # of each instruction; the comparison takes quadratic time
 
 Change: TypeAlias = tuple[Literal["same", "removed", "added"], str]
 
-_TOKEN = re.compile(r"\s*(?:[\u3040-\u9fff]|[^\W\u3040-\u9fff]+|\S)|\s+")  # Chinese and Japanese have no spaces
+_TOKEN = re.compile(r"\s*(?:[\u3040-\u9fff]|[^\W\u3040-\u9fff]+|\S)")  # Chinese and Japanese have no spaces
 
 
 class InstructionDiff(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ def diff_instructions(base: State, candidate: Candidate) -> list[InstructionDiff
     return [
         InstructionDiff(name, _changes(before.get(name, ""), text))
         for name, text in _by_predictor(candidate.state.get("instructions")).items()
-        if text != before.get(name, "")
+        if text.strip() != before.get(name, "").strip()
     ]
 
 
@@ -46,9 +46,15 @@ def _by_predictor(given: object) -> dict[str, str]:
 
 @lru_cache(maxsize=32)  # every progress report asks again
 def _changes(before: str, after: str) -> tuple[Change, ...]:
-    old, new = (_TOKEN.findall(text[:MAX_CHARS]) + [" …"] * (len(text) > MAX_CHARS) for text in (before, after))
+    old, new = _tokens(before), _tokens(after)
     changes: list[Change] = []
     for tag, old_start, old_end, new_start, new_end in SequenceMatcher(None, old, new).get_opcodes():
         changes.append(("same" if tag == "equal" else "removed", "".join(old[old_start:old_end])))
         changes.append(("added", "" if tag == "equal" else "".join(new[new_start:new_end])))
-    return tuple(change for change in changes if change[1])
+    changes = [change for change in changes if change[1]]
+    return tuple((kind, text if at else text.lstrip()) for at, (kind, text) in enumerate(changes))
+
+
+def _tokens(text: str) -> list[str]:
+    """Split text into words, each with the space before it. The first gets one too, so that it can match any other."""
+    return _TOKEN.findall(f" {text.strip()[:MAX_CHARS]}") + [" …"] * (len(text) > MAX_CHARS)

@@ -10,10 +10,10 @@ from meshnode.optimisation.search_space import Candidate
 @given(st.text(), st.text())
 def test_the_changes_hold_both_texts(before, after):
     diffs = diff_instructions({"instructions": before}, Candidate({"instructions": after}))
-    assert len(diffs) == (before != after)
+    assert len(diffs) == (before.strip() != after.strip())
     for diff in diffs:
-        assert "".join(text for kind, text in diff.changes if kind != "added") == before
-        assert "".join(text for kind, text in diff.changes if kind != "removed") == after
+        assert "".join(text for kind, text in diff.changes if kind != "added").strip() == before.strip()
+        assert "".join(text for kind, text in diff.changes if kind != "removed").strip() == after.strip()
 
 
 def test_changed_predictors_are_compared_with_the_programs_own_instructions():
