@@ -18,15 +18,15 @@ import io
 import json
 import logging
 import random
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from statistics import fmean, stdev
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.scheduler.messages import TaskReply
-from meshnode.models.embedded import nearest_neighbour
-from meshnode.models.embedded.prompt_parsing import Message
+from meshnode.models.embedded.nearest_neighbour import Index
+from meshnode.models.embedded.prompt_parsing import UNKNOWN
 from meshnode.optimisation.demo_groups import group_demos
 from meshnode.optimisation.optimizer import optimize
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client
@@ -53,17 +53,20 @@ def examples_of(pairs, count, rng):
     return [{"text": " ".join(text.split()), "answer": label} for text, label in rng.sample(pairs, count)]
 
 
-def prompt_of(demos):
-    return "".join(f"Text: {demo['text']}\nIntent: {demo['answer']}\n\n" for demo in demos)
+def classifier(demos):
+    """Return the embedded model for a prompt with these demos, without writing and parsing the prompt each time."""
+    index, labels = Index([demo["text"] for demo in demos]), [demo["answer"] for demo in demos]
 
+    def classify(text):
+        similarity = index.similarities(text)
+        return labels[similarity.index(best)] if (best := max(similarity, default=0.0)) else UNKNOWN
 
-def classify(prompt, text):
-    return nearest_neighbour.answer([Message("user", f"{prompt}Text: {text}\nIntent:")])
+    return classify
 
 
 def accuracy(demos, examples):
-    prompt = prompt_of(demos)
-    return 100 * fmean(classify(prompt, one["text"]) == one["answer"] for one in examples)
+    classify = classifier(demos)
+    return 100 * fmean(classify(one["text"]) == one["answer"] for one in examples)
 
 
 def free_baselines(train, rng):
@@ -79,14 +82,14 @@ def free_baselines(train, rng):
 async def ours(strategy, train, validation, seed):
     """Run the production optimiser over an in-memory mesh. Returns the demos and the number of model calls."""
     node, calls = Node("node", {"intent": dict}, slots=16), 0
-    prompt_for = lru_cache(lambda state: prompt_of(json.loads(state or b"{}").get("demos", ())))
+    classifier_for = lru_cache(lambda state: classifier(json.loads(state or b"{}").get("demos", ())))
 
     async def answer(task):
         nonlocal calls
         if not (example := unpack(task.example)):
             raise InvalidInput("inputs must be a mapping")  # a check that only builds the program
         calls += 1
-        label = classify(prompt_for(task.state), example["text"])
+        label = classifier_for(task.state)(example["text"])
         return TaskReply(pack({"answer": label}), float(label == example["answer"]))
 
     node.answer = answer
@@ -102,29 +105,42 @@ def of_dspy(train, validation, seed):
     logging.getLogger("dspy").setLevel(logging.ERROR)
     calls = 0
 
-    class Embedded(dspy.Adapter):
+    @lru_cache
+    def classifier_for(pairs):
+        return classifier([{"text": text, "answer": answer} for text, answer in pairs])
+
+    class Embedded(dspy.Predict):
         """Skips DSPy's prompt formatting and parsing, which would take most of the time."""
 
-        def __call__(self, *_, signature, demos, inputs, **__):
+        def __call__(self, text):
             nonlocal calls
             calls += 1
-            if "text" not in inputs:  # MIPROv2 writes instructions, which the model cannot follow
-                return [dict.fromkeys(signature.output_fields, "Name the intent.")]
-            return [{"answer": classify(prompt_of(demos), inputs["text"])}]
+            prediction = dspy.Prediction(
+                answer=classifier_for(tuple((one["text"], one["answer"]) for one in self.demos))(text)
+            )
+            if dspy.settings.trace is not None:
+                dspy.settings.trace.append((self, {"text": text}, prediction))
+            return prediction
+
+    class Proposer(dspy.Adapter):
+        """Writes MIPROv2's instructions, which the embedded model cannot follow. These calls are not counted."""
+
+        def __call__(self, *_, signature, **__):
+            return [dict.fromkeys(signature.output_fields, "Name the intent.")]
 
     def metric(example, prediction, _trace=None):
         return example.answer == prediction.answer
 
     train, validation = ([dspy.Example(**one).with_inputs("text") for one in part] for part in (train, validation))
     shared = {"metric": metric, "max_labeled_demos": DEMOS, "num_threads": 1}
-    with dspy.context(lm=dspy.utils.DummyLM([]), adapter=Embedded()):
+    with dspy.context(lm=dspy.utils.DummyLM([]), adapter=Proposer()):
         for name, optimizer in (
-            ("DSPy's random search", dspy.BootstrapFewShotWithRandomSearch(**shared)),
-            ("MIPROv2, light", dspy.MIPROv2(auto="light", seed=seed, **shared)),
+            ("DSPy's random search", partial(dspy.BootstrapFewShotWithRandomSearch, **shared)),
+            ("MIPROv2, light", partial(dspy.MIPROv2, auto="light", seed=seed, **shared)),
         ):
             calls = 0
             with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-                program = optimizer.compile(dspy.Predict("text -> answer"), trainset=train, valset=validation)
+                program = optimizer().compile(Embedded("text -> answer"), trainset=train, valset=validation)
             yield name, program.demos, calls
 
 
