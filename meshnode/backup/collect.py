@@ -92,8 +92,9 @@ class Backups:
             except MeshError as error:
                 if member.node_id == me.node_id:
                     raise
-                why = "run an earlier release" if isinstance(error, UnknownMethod) else f"failed ({error})"
-                missed.setdefault(why, []).append(member.name)
+                if member.role == "node":  # clients come and go
+                    why = "run an earlier release" if isinstance(error, UnknownMethod) else f"failed ({error})"
+                    missed.setdefault(why, []).append(member.name)
         warnings = warnings + [
             f"runs and spend that only these nodes store are missing, because they {why}: {_some(names)}"
             for why, names in missed.items()

@@ -132,6 +132,7 @@ class MachineHistory:
         if self._data_dir is None or self.core is None:
             return f"{problem}; restart this node to follow {name}"
         return (
-            f"{problem}; its copy is kept; stop it, run `meshnode raft forget {self._data_dir} --yes` to follow {name} "
-            f"or `meshnode raft recover {self._data_dir} --yes` to make the mesh follow this copy, and start it again"
+            f"{problem}; its copy is kept; stop it, and either run `meshnode raft forget {self._data_dir} --yes` and "
+            f"start it with --seed to follow {name}, or run `meshnode raft recover {self._data_dir} --yes` and start "
+            "it to make the mesh follow this copy"
         )

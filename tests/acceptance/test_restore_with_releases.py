@@ -1,0 +1,38 @@
+"""A node of the last release follows a restore, and can open a data directory with a lineage in its snapshot."""
+
+import pytest
+
+from tests.compatibility.releases import RELEASES
+from tests.compatibility.test_upgrade import Mesh
+from tests.e2e.conftest import get
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def test_a_released_node_follows_a_restore_and_can_take_over_the_restored_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
+    mesh, release = Mesh(tmp_path), RELEASES[-1]
+
+    def command(*words):
+        assert mesh.run("today", "-m", "meshnode", *words).wait(120) == 0
+
+    def reads(ready, value):
+        wait_until(lambda: get(ready["http"], "/status")["leader"], "a leader")
+        wait_until(lambda: get(ready["http"], "/variables/restored")["value"] == value, f"the value {value}")
+
+    try:
+        server = mesh.start("today", "server")
+        command("vars", "register", "restored", "int", "1", "--node", "server")
+        command("backup", "mesh.backup", "--node", "server")
+        old = mesh.start(release, "old", server["gossip"])
+        command("vars", "set", "restored", "2", "--node", "server")
+        reads(old, 2)
+        mesh.stop("server")
+        command("restore", "mesh.backup", "--data-dir", "server")
+        mesh.start("today", "server", old["gossip"])
+        reads(old, 1)
+        mesh.stop("server")
+        reads(mesh.start(release, "server", old["gossip"]), 1)
+    finally:
+        mesh.close()
