@@ -350,7 +350,9 @@ class Node:
         status = self.status()
         state = state_health(status)
         state["storage"] = write_health(state["storage"], self._failed_writes.reasons(), self.config.data_dir)
-        if (problem := self._running().replication.missing_voters()) is not None:
+        if (freshness := self.mesh.state.freshness).divergence is not None:
+            state["consensus"] |= {"problem": freshness.problem, "diverged": True}
+        elif (problem := self._running().replication.missing_voters()) is not None:
             state["consensus"].setdefault("problem", f"no leader: {problem}")
         return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
 
