@@ -120,9 +120,9 @@ def main() -> None:
         os.environ |= {"MESHNODE_RUNS": f"sqlite:///{folder}/runs.db", "MESHNODE_RUNTIME_DIR": str(folder / "run")}
         (folder / "token").touch(0o600)
         (folder / "token").write_text(TOKEN)
-        start = ("-m", "meshnode", "start", "--port", "0", "--workers", "0", "--log-level", "error")
+        start = ("-m", "meshnode", "start", "--port", "0", "--workers", "0")
         files = (f"--data-dir={folder}/data", f"--token-file={folder}/token", f"--ready-file={folder}/ready")
-        with psutil.Popen([sys.executable, *start, *files]) as node:
+        with psutil.Popen([sys.executable, *start, *files], stderr=subprocess.DEVNULL) as node:
             try:
                 while not (folder / "ready").exists() and node.poll() is None:
                     time.sleep(0.1)
