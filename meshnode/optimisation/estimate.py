@@ -88,7 +88,8 @@ def _estimate(
     own = _Request(overhead.model or requests[0][0].model, overhead.prompt_tokens, overhead.completion_tokens)
 
     size, test = len(space.examples), len(search.test)
-    first = min(size, FIRST_BATCH if space.target is None else cost_rules.FIRST_BATCH) if request.race else size
+    races = request.race and getattr(search.strategy, "races", True)
+    first = min(size, FIRST_BATCH if space.target is None else cost_rules.FIRST_BATCH) if races else size
     # The base sees every example. So does the winner, unless it meets a target early.
     winner = size if space.target is None else max(first, min(size, cost_rules.MIN_TO_CONFIRM))
     least = (first * (others - 1) + winner if others else 0) + overhead.program_runs
