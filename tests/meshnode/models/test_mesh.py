@@ -235,7 +235,8 @@ async def test_conversation_sticks_to_its_endpoint() -> None:
         Stub(completion("b")) as two,
         mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, client),
     ):
-        turns = [{"role": "user", "content": "first"}]
+        # Long enough that its cache outweighs a finished request which late gossip still reports as in flight.
+        turns = [{"role": "user", "content": "first " * 2000}]
         for _ in range(12):
             response = await client.models.chat("small", turns)
             turns += [{"role": "assistant", "content": response.text}, {"role": "user", "content": "and then?"}]
