@@ -127,7 +127,7 @@ def _request(predictor: Predictor, state: State, lengths: Mapping[str, float]) -
 
     shown = [name for name in (*predictor.inputs, *predictor.outputs) if name in lengths]
     demos: Any = state.get("demos", ())
-    prompt = TEMPLATE_CHARACTERS + predictor.prompt_characters + len(str(state.get("instructions", "")))
+    prompt: float = TEMPLATE_CHARACTERS + predictor.prompt_characters + len(str(state.get("instructions", "")))
     prompt += len(demos) * characters(shown) + characters(predictor.inputs)
     model = state.get(MODEL, predictor.model)
     return _Request(model, prompt / CHARACTERS_PER_TOKEN, characters(predictor.outputs) / CHARACTERS_PER_TOKEN)

@@ -172,15 +172,17 @@ async def test_trials_that_failed_before_any_success_are_tried_again(nodes, app)
 async def test_state_that_cannot_be_built_fails_only_its_trial(nodes, app):
     class Picky:
         def load_state(self, state):
-            raise KeyError("no")
+            if state["instructions"] == "x":
+                raise KeyError("no")
 
         def __call__(self, inputs):
             return {"answer": "yes"}
 
     app.program("picky")(Picky)
     node = await nodes.start("a", app=app, workers=1)
-    result = await node.optimize("picky", ROWS, instructions=["x"], max_demos=0, max_trials=2, wait_out_outages=True)
-    assert [trial.score for trial in result.trials] == [100, 0]
+    result = await node.optimize("picky", ROWS, instructions=["x", "y"], max_demos=0, wait_out_outages=True)
+    scores = {trial.candidate.state.get("instructions"): trial.score for trial in result.trials}
+    assert scores == {None: 100, "x": 0, "y": 100}
     with pytest.raises(AppError, match="its builder raised KeyError"):
         await start_waiting(node, "picky", state={"instructions": "x"})
 
