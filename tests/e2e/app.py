@@ -50,7 +50,7 @@ def reverse() -> Program:
 
 @app.program("slow_reverse")
 def slow_reverse() -> Program:
-    def run(inputs: Mapping[str, Any], session: Any = None) -> dict[str, Any]:
+    def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
         time.sleep(0.05)  # stands for a model's latency
         return {"answer": inputs["text"][::-1], "pid": os.getpid()}
 

@@ -197,8 +197,7 @@ def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaint
         return sum(one["state"] == "alive" and one["slots"] > 0 for one in mesh.members(mesh.nodes[1]))
 
     wait_until(lambda: validators() == 4, "node-2 to know the slots of all nodes")
-    selected = mesh.meshnode("demos", "select", "reverse", str(examples), "-k", "1", "--node", "node-2")
-    assert "does 'reverse' receive its state" in selected.stderr
+    mesh.meshnode("demos", "select", "slow_reverse", str(examples), "-k", "1", "--node", "node-2")
     decided = page.locator("#rounds .round", has_text="reverse")
     expect(decided.locator(".pill")).to_have_text("decided by the mesh", timeout=PATIENCE_MS)
     expect(decided.locator(".certificate")).to_contain_text("of 4 signed in iteration", timeout=PATIENCE_MS)
