@@ -15,8 +15,11 @@ import pytest
 
 import meshnode
 from consensus.machines.runs import RunRecord
+from meshnode.cli.eval_run import request_chunks
+from meshnode.cli.http_client import post_lines
 from meshnode.cluster.membership import release_info
 from meshnode.cluster.membership.release_info import ReleaseInfo
+from meshnode.core.host.node_registry import LocalNode
 from meshnode.detached import inputs, ownership
 from meshnode.detached.api import RunHandle
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
@@ -175,6 +178,17 @@ async def test_an_optimisation_does_not_race_while_an_earlier_release_could_take
         await node.detached.optimize("echo", EXAMPLES, race=True, **options)
     result = await (await node.detached.optimize("echo", EXAMPLES, **options)).wait()
     assert (result.held_out, [trial.examples for trial in result.trials]) == (None, [40] * 3)
+
+
+async def test_a_submission_over_http_cannot_name_a_file_on_the_node(lab: Lab) -> None:
+    node = await lab.start("a", http=True)
+    (path := lab.folder / "test.jsonl").write_text('{"n": 99, "answer": "99"}\n')
+    for option in ("train", "test"):
+        chunks = request_chunks({"program": "echo", "metric": "exact", "optimize": {option: str(path)}}, EXAMPLES)
+        with pytest.raises(MeshError, match="give train and test as lists of objects"):
+            await asyncio.to_thread(
+                list, post_lines(LocalNode(node.ready["http"], node.token), "/detached-runs", chunks)
+            )
 
 
 async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
