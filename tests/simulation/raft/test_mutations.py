@@ -49,9 +49,9 @@ def acknowledge_before_durable(patch: Patch) -> None:
 
 
 def forget_term_and_vote_on_restart(patch: Patch) -> None:
-    def forgetful(node_id: str, settings: Any, rng: Any, stored: Stored) -> State:
+    def forgetful(node_id: str, settings: Any, rng: Any, stored: Stored, instance: int) -> State:
         term = max([stored.snapshot.term, *(entry.term for entry in stored.entries)])
-        return load(node_id, settings, rng, Stored(HardState(term), stored.snapshot, stored.entries))
+        return load(node_id, settings, rng, Stored(HardState(term), stored.snapshot, stored.entries), instance)
 
     patch.setattr(node, "load", forgetful)
 
@@ -159,7 +159,7 @@ def count_who_lost_its_log(patch: Patch) -> None:
     """Count a node that lost its log as the same voter."""
     for module in (configuration, replication):
         patch.setattr(module, "voters_in", lambda nodes, _: [(node, 0) for node in nodes])
-    patch.setattr(node, "load", lambda name, settings, rng, stored: load(name, settings, rng, _without_epoch(stored)))
+    patch.setattr(node, "load", lambda *args: load(*args[:3], _without_epoch(args[3]), args[4]))
 
 
 def _without_epoch(stored: Stored) -> Stored:
