@@ -15,7 +15,7 @@ from meshnode.cli.evaluate import EXIT_FAILED, evaluate, request_options
 from meshnode.cli.file_options import FILE
 from meshnode.cli.output import print_json, print_pairs, print_status, reserve_stdout
 
-_EVAL_ONLY = ("program", "data", "metrics", "states", "models", "out", "junit", "fail_under", "repeat")
+_EVAL_ONLY = ("program", "data", "metrics", "states", "models", "out", "junit", "fail_under", "repeat", "race")
 
 _FOR_ONE_INPUT = ("program", "inputs", "state", "task_timeout_s", "app", "seed", "key_file", "node", "as_json")
 
