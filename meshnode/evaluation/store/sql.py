@@ -270,6 +270,7 @@ class SqlRuns(Runs):
                     assert driver is not None
                     if (limit := growth_limit(connection)) is None or limit.can_vacuum():
                         driver.execute("VACUUM")  # not within a transaction, which the engine would begin
+                    driver.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # or a running node would keep the files large
             except (SQLAlchemyError, sqlite3.Error) as error:
                 raise StorageError(f"{self._name}: {first_line(error)}") from None
 

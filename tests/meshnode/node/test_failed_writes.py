@@ -135,8 +135,9 @@ async def test_a_failed_snapshot_is_reported_until_one_succeeds(disk, nodes, mon
     await until(lambda: node.health()["storage"]["status"] == "ok", "the next snapshot")
 
 
-@pytest.mark.parametrize("scheme", ["sqlite:///", "file://"])
-async def test_runs_leave_room_for_the_raft_log(disk, nodes, monkeypatch, scheme):
+# With 5 MiB of runs left, SQLite has no room to vacuum, and reuses its pages instead.
+@pytest.mark.parametrize(("scheme", "kept_bytes"), [("sqlite:///", 0), ("sqlite:///", 5 << 20), ("file://", 0)])
+async def test_runs_leave_room_for_the_raft_log(disk, nodes, monkeypatch, scheme, kept_bytes):
     monkeypatch.setenv("MESHNODE_RUNS", url := f"{scheme}{disk}/runs")
     node = await nodes.start("one", data_dir=disk / "data")
     await node.variables.register("text", str, "")
@@ -156,7 +157,7 @@ async def test_runs_leave_room_for_the_raft_log(disk, nodes, monkeypatch, scheme
         for number in range(100):  # more than the log has preallocated
             await node.variables.set("text", f"{number} {'x' * 30_000}")
 
-        assert prune(store, max_bytes=2 << 20)
+        assert prune(store, max_bytes=kept_bytes)
         store.shrink()
         add_run(1 << 16)
         assert node.health()["storage"]["status"] == "ok"

@@ -53,7 +53,9 @@ async def test_removing_a_limit_restores_the_configured_budget(tmp_path: Path, m
         await until(lambda: node.models.limits.ledger.rules("model m") == Rules(money=5 * NANO))
         with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
             limited = await output_of("limit", "m", "--requests-per-minute", "500", "--budget", "9")
-            assert limited == "from now on: 500 requests a minute, 9.00 USD"
+            warning, summary = limited.splitlines()
+            assert warning.startswith("warning: no voter has a --data-dir")
+            assert summary == "from now on: 500 requests a minute, 9.00 USD"
             assert await output_of("limit", "m", "--end") == "from now on: 5.00 USD, as it is configured"
             assert "5.00 USD" in (await command_line.run("models", "limit")).out
             file.write_text(m)
