@@ -4,7 +4,7 @@ The optimisers are real, and the clock is virtual. There are 150 training and 10
 "light" budget of 780 program runs. Scores are the expected accuracy on unseen examples. This shows
 scheduling and selection, not how well a real model learns.
 
-Our settings were chosen on seeds below 1,000 of a task like the first. Runs start at seed 10,000.
+Our settings were chosen on seeds below 11,000. Runs start at seed 20,000.
 """
 # ruff: noqa: ARG002 - the optimisers define these signatures
 
@@ -157,7 +157,7 @@ def mipro(*arguments):
 #: name -> (the optimiser, one in how many seeds it runs)
 OPTIMISERS = {
     "stock GEPA": (library({}), 1),
-    "stock GEPA, 8 proposals a step": (library({"sampling_strategy": IndependentSampling(WIDTH)}), 1),
+    "stock GEPA, 8 proposals a step": (library({"sampling_strategy": IndependentSampling(8)}), 1),
     "mesh.GEPA": (
         library(
             {"sampling_strategy": WideSampling(WIDTH, MINIBATCH, lambda: BUDGET), "selection_strategy": BestNewChild()},
@@ -209,7 +209,7 @@ def compare(task, seeds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="use 30 seeds instead of 300")
-    parser.add_argument("--first-seed", type=int, default=10_000)
+    parser.add_argument("--first-seed", type=int, default=20_000)
     parser.add_argument("--data", help=argparse.SUPPRESS)
     options = parser.parse_args()
     for name, task in TASKS.items():

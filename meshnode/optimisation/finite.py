@@ -74,7 +74,9 @@ class WithoutRepeats:
         """Return untried candidates."""
         if self._strategy is None:
             return list(islice(self._untried, self._batch))
-        found = (one if self._is_new(one.state) else next(self._untried, None) for one in self._strategy.propose())
+        proposed = self._strategy.propose()
+        assert isinstance(proposed, Sequence), "only synchronous strategies are wrapped"
+        found = (one if self._is_new(one.state) else next(self._untried, None) for one in proposed)
         return [one for one in found if one is not None]
 
     def learn(self, trials: Sequence[Trial]) -> None:

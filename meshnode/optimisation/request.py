@@ -49,6 +49,7 @@ class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
 
     strategy: str = "random"
     options: Mapping[str, Any] = {}
+    reflection_model: str | None = None
     max_trials: int = 20
     train: Examples | None = None
     test: Examples | None = None
@@ -90,7 +91,7 @@ def optimisation_request(program: str, options: Mapping[str, Any]) -> Optimisati
     fields["variables"] = by_name(fields.get("variables"))
     if fields.get("base") is not None:
         fields["base"] = _as_json(state_as_object(fields["base"]))
-    if (reflection_model := fields.pop("reflection_model", None)) is not None:
+    if (reflection_model := fields.get("reflection_model")) is not None:
         if fields.get("strategy") != "gepa":
             raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
         fields["options"] = {**fields.get("options", {}), "reflection_model": reflection_model}

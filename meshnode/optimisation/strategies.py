@@ -11,7 +11,7 @@ All begin with `mutation.starting_candidates`.
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
@@ -25,7 +25,7 @@ BATCH = 32  # independent candidates to propose at once; workers idle at the end
 class Strategy(Protocol):
     """Proposes candidate states. Created by `factory(space, rng, **options)`; see `registry`."""
 
-    def propose(self) -> Sequence[Candidate]:
+    def propose(self) -> Sequence[Candidate] | Awaitable[Sequence[Candidate]]:
         """Return the next candidates to evaluate concurrently, or none to stop. Truncated to the budget."""
         ...
 

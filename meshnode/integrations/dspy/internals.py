@@ -57,6 +57,7 @@ FEATURES = (SHARED_CACHE, USAGE, AHEAD, ONE_EXAMPLE)
 # Without these, DSPy itself cannot call a model or a callback.
 CALLBACKS = Feature("callbacks on remote programs", ("dspy.utils.callback:ACTIVE_CALL_ID", "dspy._vendor.lm15:serde"))
 METERING = Feature("metering of ordinary models", (f"{EXECUTION}:_attempt", f"{EXECUTION}:_aattempt"))
+GEPA_ADAPTER = Feature("mesh.GEPA", ("dspy.teleprompt.gepa.gepa_utils:DspyAdapter",))
 
 
 class Missing(AppError):
@@ -118,6 +119,11 @@ UsageTracker: Any = use(USAGE)[0] if works(USAGE) else _NoUsage
 def registered_callbacks() -> tuple[Any, ...]:
     """Return the process-wide callbacks of `dspy.utils.register_callback`, which DSPy 3.4 lacks."""
     return getattr(importlib.import_module("dspy.utils.callback"), "_REGISTERED_CALLBACKS", ())
+
+
+def built_in_proposer() -> Any:
+    """Return the class of GEPA's default instruction proposer, or `object` in DSPy 3.4, which has none."""
+    return getattr(importlib.import_module("dspy.teleprompt.gepa.instruction_proposal"), "InstructionProposer", object)
 
 
 def lm_caches(lm: Any) -> frozenset[str]:

@@ -9,17 +9,16 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import dspy
-from dspy.teleprompt.gepa import instruction_proposal
-from dspy.teleprompt.gepa.gepa_utils import DspyAdapter
 
 from meshnode.errors import InvalidInput
+from meshnode.integrations.dspy import internals
 from meshnode.optimisation.reflective import MINIBATCH, WIDTH
 from meshnode.optimisation.reflective.wide_steps import BestNewChild, WideSampling
 
 Texts = dict[str, str]
 Records = Mapping[str, Sequence[Mapping[str, Any]]]
 
-_BuiltIn: Any = getattr(instruction_proposal, "InstructionProposer", object)  # DSPy 3.4 has none
+_BuiltIn: Any = internals.built_in_proposer()
 
 
 class MeshGEPA(dspy.GEPA):
@@ -40,9 +39,8 @@ class MeshGEPA(dspy.GEPA):
     def compile(self, student: Any, **options: Any) -> Any:
         """Return the best program; see `dspy.GEPA`."""
         own = self.custom_instruction_proposer
-        stock = DspyAdapter(
-            student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own
-        )
+        [adapter] = internals.use(internals.GEPA_ADAPTER)
+        stock = adapter(student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own)
         kind = _ConcurrentBuiltIn if own is None or isinstance(own, _BuiltIn) else _ConcurrentProposer
         threads = ThreadPoolExecutor(self._width, thread_name_prefix="reflection")
         proposer = kind(stock.propose_new_texts, dict(student.named_predictors()), threads)

@@ -12,5 +12,5 @@ GEPA's own checkpoint is a pickle, and is not used. As in a job, a resumed run s
 stored rows answer its requests.
 """
 
-WIDTH = 8  # proposals in each step
+WIDTH = 12  # proposals in each step
 MINIBATCH = 3  # examples for each reflection; GEPA's default

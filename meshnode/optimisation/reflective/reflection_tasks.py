@@ -34,7 +34,8 @@ class Reflection(NamedTuple):
 
 async def run_reflection(backend: Backend, task: RunTask) -> TaskReply:
     """Send a reflection's prompt to its model, on the account of the task's run."""
-    model, fields = unpack(task.example)["model"], from_json(task.state or b"", dict[str, Any])
+    model = unpack(task.example)["model"]
+    fields: dict[str, Any] = from_json(task.state or b"")
     origin, started = Origin(user=task.user, program=task.program, run=task.run_id), time.perf_counter()
     try:
         response = await python_api.chat(partial(_send, backend, origin), model, **fields)

@@ -109,7 +109,7 @@ async def test_ctrl_c_saves_progress_and_prints_the_resume_command(meshnode: Com
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (("--strategy", "best"), 1, "there is no strategy 'best'; available: beam, bootstrap, genetic, random"),
+        (("--strategy", "best"), 1, "there is no strategy 'best'; available: beam, bootstrap, genetic, gepa, random"),
         (("--vary", "cold"), 1, "there is no variable 'cold'; available: warmth"),
         (("--option", "width"), 2, "'width' is not K=V"),
         (("--base", "none.json"), 2, "none.json: No such file"),

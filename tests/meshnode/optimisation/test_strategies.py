@@ -123,7 +123,7 @@ def test_variables_are_named_or_given_their_values() -> None:
 
 
 def test_an_unknown_strategy_or_option_is_refused() -> None:
-    with pytest.raises(InvalidInput, match="no strategy 'best'; available: beam, bootstrap, genetic, random"):
+    with pytest.raises(InvalidInput, match="no strategy 'best'; available: beam, bootstrap, genetic, gepa, random"):
         registry.make("best", SPACE, random.Random(0), {})
     with pytest.raises(InvalidInput, match=r"strategy 'beam': .*unexpected keyword argument 'size'"):
         registry.make("beam", SPACE, random.Random(0), {"size": 3})
