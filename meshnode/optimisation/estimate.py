@@ -106,7 +106,8 @@ def _estimate(
         base, *rest = (sum(_usd(one, prices[one.model]) for one in sent) for sent in requests)
         fixed = (size + test) * base + overhead.requests * _usd(own, prices.get(own.model))
         each = fmean(rest or [base])
-        usd = round(fixed + least * each, 6), round(fixed + most * each, 6)
+        saved = (winner - first) * (each - min(rest, default=each))  # the winner may be the cheapest candidate
+        usd = round(fixed + least * each - saved, 6), round(fixed + most * each, 6)
     return OptimisationEstimate(
         trials=search.max_trials,
         train=len(space.demos),
