@@ -13,12 +13,13 @@ from tests.simulation.raft.world import Aim
 
 SEEDS = int(os.environ.get("SEEDS", "6"))
 FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
+GROUPS = 6
 SOLE_VOTER = Aim({"restart": 4, "snapshot": 1}, founders=1, churns=False, pace_s=0.3, think_s=0.03)
 
 
-@pytest.mark.parametrize("group", range(2))
+@pytest.mark.parametrize("group", range(GROUPS))
 def test_two_histories_never_pass_as_one(group: int) -> None:
-    for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, 2):
+    for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, GROUPS):
         try:
             RollbackWorld(seed).run()
         except Exception as error:
