@@ -1,8 +1,8 @@
 """Tracks the outcomes of this node's proposals, with one future per batch.
 
     applied   the entry was applied at the index and term given by `Accepted`, and has an outcome
-    LOST      an entry of a later term was applied first. Terms never decrease along a log, so this one will never be
-              applied and a retry is safe
+    LOST      another entry was applied at its index, or one of a later term before it. Terms never decrease along a
+              log, so this one will never be applied and a retry is safe
     UNKNOWN   a snapshot skipped it, or this node stopped; a retry is safe only in a client session
 
 Entries are tracked as ranges, since a busy leader resolves 100,000 per second. The simulator uses the same code.
@@ -92,7 +92,9 @@ class PendingProposals:
         while self._batches:
             batch = self._batches[0]
             is_lost = batch.term < last_term
-            if batch.next_index <= last:
+            if batch.next_index < first:  # an entry of an earlier term took its place, for example in a snapshot
+                is_lost = True
+            elif batch.next_index <= last:
                 begin = batch.next_index - first
                 end = min(begin + batch.missing, len(entries))
                 mine = begin

@@ -56,6 +56,15 @@ async def test_entries_skipped_by_a_snapshot_are_unknown() -> None:
     assert future.result() == [UNKNOWN, UNKNOWN, b"7"]
 
 
+async def test_entries_replaced_by_a_snapshot_of_an_earlier_term_are_lost() -> None:
+    """Found by seed 1242 of the rollback simulation. A later leader may commit entries of an earlier term."""
+    batches = PendingProposals()
+    future = accepted(batches, 168, 1, 5)
+    batches.restored(Snapshot(171, 4))
+    apply(batches, 172, 4, 4, 4)
+    assert future.result() == [LOST]
+
+
 async def test_closing_answers_all_as_unknown() -> None:
     batches = PendingProposals()
     first, second = accepted(batches, 1, 1, 1), accepted(batches, 2, 2, 1)
