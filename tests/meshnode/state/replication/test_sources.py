@@ -12,6 +12,7 @@ from consensus.machines.composite import Machine
 from meshnode.errors import Unreachable
 from meshnode.state.replication.feed_follower import (
     AGAIN_MAX_S,
+    LATE_S,
     LEADERLESS_S,
     MAX_STREAMS,
     SILENCE_S,
@@ -112,9 +113,16 @@ def test_slow_sources_cause_no_reconnect_storm() -> None:
 
 
 def test_silence_timeout_stays_bounded_after_a_slow_source() -> None:
-    mesh = Sources({"a": [(5.0, "leader"), *beats(1.0, 90)], "b": [(10.0, "leader"), *beats(1.0, 100)]})
+    mesh = Sources({"a": [(5.0, "leader"), *beats(1.0, 90)], "b": [(8.0, "leader"), *beats(1.0, 100)]})
     mesh.follow(150)
     assert mesh.asked == [("a", 0), ("b", SILENCE_S), ("b", 5 + 90 + SILENCE_S)]
+
+
+def test_long_silent_source_is_asked_again_in_case_it_restarted() -> None:
+    mesh = Sources({"a": beats(1.0, 10)})
+    mesh.follow(30)
+    assert [name for name, _ in mesh.asked] == ["a", "a"]
+    assert mesh.asked[1][1] >= 10 + SILENCE_S + LATE_S
 
 
 def test_silent_streams_are_limited() -> None:
