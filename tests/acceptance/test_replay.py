@@ -19,6 +19,8 @@ from tests.meshnode.server.gateway.replay.conftest import RUN, Job, job  # noqa:
 from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
 from tests.waiting import until
 
+pytestmark = pytest.mark.timeout(600)  # each script imports several SDKs, which is slow under load
+
 TUNE = (Path(model.__file__).parent / "scripts" / "tune.py").read_text()
 KILL_AFTER = 100
 CLIENTS = """

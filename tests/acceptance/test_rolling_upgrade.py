@@ -3,10 +3,14 @@
 import json
 import subprocess
 
+import pytest
+
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
 from tests.waiting import have_voters, wait_until
+
+pytestmark = pytest.mark.timeout(600)  # starts many processes in sequence, which is slow under load
 
 NODES = 3  # at first all of the first release
 # Today's code runs beside each release, and takes over a data directory from each.
