@@ -1,4 +1,4 @@
-# Alert rules: severity "page" is urgent, "ticket" can wait. Tested by tests/e2e/test_prometheus.py.
+# Alert rules: severity "page" is urgent, "ticket" can wait. Tested by tests/acceptance/faults/test_prometheus.py.
 # Laptops, batch jobs and other intermittent hosts may sleep or end without an alert.
 groups:
   - name: meshnode
