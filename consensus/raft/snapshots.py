@@ -83,8 +83,9 @@ def receive_chunk(state: State, source: str, message: SnapshotChunk) -> None:
         commit.advance(state, snapshot.index)
         follower.acknowledge(state)
         return
-    # An index identifies a snapshot only within one term, so `incoming` is cleared when the term ends.
-    if state.incoming is None or state.incoming.snapshot.index != snapshot.index:
+    # `incoming` is cleared when the term ends. A leader whose disk was rolled back can repeat a term and an index with
+    # other content, which only the snapshot's lineage shows.
+    if state.incoming is None or state.incoming.snapshot != snapshot:
         state.incoming = IncomingSnapshot(snapshot)
     if message.offset == state.incoming.offset:
         state.out.append(StoreChunk(snapshot, message.offset, message.data))

@@ -26,6 +26,11 @@ def test_two_histories_never_pass_as_one(group: int) -> None:
             raise AssertionError(f"replay: FIRST_SEED={seed} SEEDS=1 python -m pytest {__file__}") from error
 
 
+def test_chunks_of_two_histories_are_not_joined() -> None:
+    """A rolled-back leader repeats its term while a follower has half of its earlier snapshot."""
+    RollbackWorld(1323).run()
+
+
 def test_the_histories_mix_without_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(20):
         with monkeypatch.context() as broken:
