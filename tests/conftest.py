@@ -65,7 +65,7 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 
 #: The folders whose tests start nodes as processes.
-MULTI_PROCESS = {"e2e", "netns", "faults"}
+MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
 #: The tests that import the provider SDKs (tests/lazy.py) share a worker for the same reason.

@@ -11,8 +11,8 @@ from importlib.metadata import version
 
 import pytest
 
+from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
 
 #: DSPy 3.4 returns only a response's text, without its upstream model or the finish reason of a cached one.
 IS_TEXT_ONLY = version("dspy").startswith("3.4.")

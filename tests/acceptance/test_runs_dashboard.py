@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
-from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
 
 APP = "tests.acceptance.labelling_app:app"
 COMPLETION = {

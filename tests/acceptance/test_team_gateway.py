@@ -17,9 +17,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.acceptance.browser.test_page import PATIENCE_MS, chromium
 from tests.certificates import write_certificate
 from tests.e2e.conftest import ROOT, Cluster
-from tests.e2e.test_page import PATIENCE_MS, chromium
 from tests.meshnode.models.stub import Stub, chunk
 from tests.meshnode.server.gateway.test_personal_keys import CHAT, Team
 from tests.ports import free_base

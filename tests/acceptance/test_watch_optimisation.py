@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.test_runs_page import HeldDictionary
 from tests.commands import ROOT
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.e2e.test_runs_page import HeldDictionary
 from tests.meshnode.optimisation.reflective.model import words
 from tests.waiting import wait_until
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.e2e.page_alone import member, node_status, push_update, show, variable
-from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.page_alone import member, node_status, push_update, show, variable
+from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

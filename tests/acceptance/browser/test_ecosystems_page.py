@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.acceptance.browser.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page  # noqa: F401 - fixtures
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

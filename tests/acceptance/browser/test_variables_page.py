@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 import meshnode
+from tests.acceptance.browser.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page, value_of  # noqa: F401 - fixtures
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page, value_of  # noqa: F401 - fixtures
 from tests.redis_server import RedisServer
 
 if TYPE_CHECKING:

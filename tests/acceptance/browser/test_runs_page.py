@@ -17,9 +17,9 @@ from meshnode.evaluation.store import open_runs
 from meshnode.evaluation.store.run_owner import OWNER_KEY
 from meshnode.evaluation.store.runs import Finished
 from meshnode.evaluation.stored_row import to_finished
+from tests.acceptance.browser.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
 from tests.meshnode.optimisation.reflective.app import app
 from tests.meshnode.optimisation.reflective.model import Dictionary, words
 from tests.waiting import wait_until
