@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from meshnode.cli.http_client import get
+from meshnode.cli.connection.http_client import get
 
 ROOT = Path(__file__).resolve().parent.parent
 GRACE_S = 5.0

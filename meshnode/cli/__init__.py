@@ -1,4 +1,4 @@
-"""The command line, with one module per command group. `main` is the entry point.
+"""The command line, with one package per command group. `main` is the entry point.
 
 Exit codes: 0 success, 1 failure (one `error: …` line on stderr), 2 usage error, 130 interrupted. For a fast start, it
 uses click and the standard library's HTTP client, and imports commands lazily: `meshnode members` takes about 0.1 s,
@@ -40,7 +40,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     except BrokenPipeError:
-        from meshnode.cli.output import result_stream
+        from meshnode.cli.common.output import result_stream
 
         # The reader closed the pipe. Redirect stdout, or the final flush would raise again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), result_stream().fileno())

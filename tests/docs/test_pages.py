@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import click
 import pytest
 
-from meshnode.cli.start import start
+from meshnode.cli.node.start import start
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.node import Config
 from meshnode.node.controllers.routes import AdviceRoutes

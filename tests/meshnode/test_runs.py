@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import meshnode.runs
-from meshnode.cli import runs as cli_runs
+from meshnode.cli.runs import commands as cli_runs
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.store import open_runs

@@ -14,7 +14,7 @@ from meshnode.backup import run_pages
 from meshnode.backup.collect import Backups
 from meshnode.backup.records import SIGNATURE, DamagedBackup, End, Header, RecordEncoder, RunPage, StateChunk
 from meshnode.backup.restore import restore_backup, verify_backup
-from meshnode.cli.backup import restore
+from meshnode.cli.admin.backup import restore
 from meshnode.errors import ConfigError, InvalidInput
 from meshnode.evaluation.store import open_runs
 from meshnode.evaluation.store.runs import MESH, Finished, all_runs

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from meshnode.cli.dataset_options import precheck_files
-from meshnode.cli.file_options import FILE, read_object
-from meshnode.cli.output_files import check_outputs, write_result
-from meshnode.cli.temporary_node import temporary_node_config
+from meshnode.cli.common.dataset_options import precheck_files
+from meshnode.cli.common.file_options import FILE, read_object
+from meshnode.cli.common.output_files import check_outputs, write_result
+from meshnode.cli.connection.temporary_node import temporary_node_config
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
@@ -91,7 +91,7 @@ async def test_a_client_uses_the_key_of_a_local_member(
     seed = str(node.ready["gossip"])
     values = {"key_file": str(tmp_path / "mesh.key"), "bind": "0.0.0.0", "gossip_transport": "udp", "insecure": 0}
     monkeypatch.setattr(
-        "meshnode.cli.temporary_node.get", lambda node, path: {"values": values} if path == "/config" else []
+        "meshnode.cli.connection.temporary_node.get", lambda node, path: {"values": values} if path == "/config" else []
     )
     joined = await asyncio.to_thread(temporary_node_config, None, (seed,), None)
     assert (joined.key_file, joined.bind, joined.role) == (tmp_path / "mesh.key", "0.0.0.0", "client")

@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from meshnode.cli.demos import select
+from meshnode.cli.optimize.demos import select
 
 ALONE = {
     "decided": "local",
@@ -21,7 +21,7 @@ ALONE = {
 
 @pytest.fixture(autouse=True)
 def four_nodes(monkeypatch):
-    monkeypatch.setattr("meshnode.cli.demos.get", lambda *_: [{"name": "qa", "nodes": list("abcd")}])
+    monkeypatch.setattr("meshnode.cli.optimize.demos.get", lambda *_: [{"name": "qa", "nodes": list("abcd")}])
 
 
 def test_a_dry_run_only_estimates(tmp_path):
@@ -42,7 +42,7 @@ def test_a_dry_run_only_estimates(tmp_path):
 def test_zero_scores_report_the_likely_cause(tmp_path, monkeypatch, column, told, not_told):
     file = tmp_path / "dev.jsonl"
     file.write_text(json.dumps({"question": "abc", column: "ABC"}) + "\n")
-    monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
+    monkeypatch.setattr("meshnode.cli.optimize.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
     output = CliRunner().invoke(select, ["qa", str(file)]).output
     assert told in output
     assert not_told not in output
@@ -51,7 +51,7 @@ def test_zero_scores_report_the_likely_cause(tmp_path, monkeypatch, column, told
 def test_a_selection_without_proof_is_still_written(tmp_path, monkeypatch):
     data, out = tmp_path / "dev.jsonl", tmp_path / "proof.json"
     data.write_text('{"question": "abc", "answer": "ABC"}\n')
-    monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
+    monkeypatch.setattr("meshnode.cli.optimize.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
     done = CliRunner().invoke(select, ["qa", str(data), "--out", str(out)])
     (message,) = [line for line in done.stderr.splitlines() if str(out) in line]
     assert message.startswith(f"{out} has the demos but no proof")

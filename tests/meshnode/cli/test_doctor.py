@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from meshnode import Config, Node
-from meshnode.cli import doctor
+from meshnode.cli.doctor import command as doctor
 from meshnode.cluster.membership.messages import Alive, JoinRequest, JoinResponse, Record, decode_datagram, encode
 from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.core.host import node_registry

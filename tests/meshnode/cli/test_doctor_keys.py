@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshnode import Config, Node
-from meshnode.cli.doctor_keys import NodeKeys, check_keys
+from meshnode.cli.doctor.keys import NodeKeys, check_keys
 from meshnode.cluster.security.keyfile import load_keys
 from meshnode.core.host.node_registry import LocalNode, registered
 from tests.meshnode.cli.command import CommandLine

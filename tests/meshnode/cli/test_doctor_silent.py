@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from meshnode.cli import doctor, doctor_models
+from meshnode.cli.doctor import command as doctor
+from meshnode.cli.doctor import models as doctor_models
 from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable

@@ -7,7 +7,7 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
-from meshnode.cli.eval_rows import EvalRowWriter
+from meshnode.cli.evaluate.rows import EvalRowWriter
 from meshnode.errors import InvalidInput
 from tests.commands import COMMANDS, ROOT
 

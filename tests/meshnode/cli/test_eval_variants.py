@@ -7,12 +7,12 @@ import pytest
 
 import meshnode as package
 import meshnode.runs
-from meshnode.cli import run_control
-from meshnode.cli.eval_variants import print_variants
-from meshnode.cli.evaluate import evaluate
-from meshnode.cli.optimize import optimize
-from meshnode.cli.rescore import rescore
-from meshnode.cli.run_rows import print_comparison
+from meshnode.cli.evaluate.command import evaluate
+from meshnode.cli.evaluate.variants import print_variants
+from meshnode.cli.optimize.command import optimize
+from meshnode.cli.runs import control as run_control
+from meshnode.cli.runs.rescore import rescore
+from meshnode.cli.runs.rows import print_comparison
 from meshnode.core.host.node_registry import registered
 from meshnode.server import run_queries
 from tests.meshnode.cli.command import CommandLine

@@ -10,7 +10,7 @@ import pytest
 
 from meshnode import Config, Node
 from meshnode.cli.commands import cli
-from meshnode.cli.startup_hints import startup_warnings
+from meshnode.cli.node.startup_hints import startup_warnings
 from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.mesh import Member, MemberState
 from tests.meshnode.cli.command import CommandLine

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshnode.cli import http_client
+from meshnode.cli.connection import http_client
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable
 

@@ -8,15 +8,15 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from meshnode.cli import http_client
-from meshnode.cli.gossip import query
-from meshnode.cli.output import print_waiting
-from meshnode.cli.vars import variables
+from meshnode.cli.apps.gossip import query
+from meshnode.cli.common.output import print_waiting
+from meshnode.cli.connection import http_client
+from meshnode.cli.variables.commands import variables
 
 
 def test_empty_results_suggest_the_next_step(monkeypatch):
     monkeypatch.setattr(http_client, "get", lambda *_, **__: [])
-    monkeypatch.setattr("meshnode.cli.gossip.post", lambda *_, **__: {"answers": [], "asked": 1})
+    monkeypatch.setattr("meshnode.cli.apps.gossip.post", lambda *_, **__: {"answers": [], "asked": 1})
     assert "meshnode vars register NAME TYPE INITIAL" in CliRunner().invoke(variables, ["list"]).output
     assert CliRunner().invoke(variables, ["list", "--json"]).stdout == "[]\n"
     assert "@app.on_query('free')" in CliRunner().invoke(query, ["free"]).output
@@ -35,7 +35,8 @@ def test_reading_examples_from_a_terminal_prompts():
     keyboard, terminal = os.openpty()
     os.write(keyboard, b'{"question": "a", "answer": "A"}\n\x04')
     typing = (
-        "from meshnode.cli.dataset_options import precheck_files; print([*precheck_files(['-'], [], 'exact').examples])"
+        "from meshnode.cli.common.dataset_options import precheck_files\n"
+        "print([*precheck_files(['-'], [], 'exact').examples])"
     )
     done = subprocess.run([sys.executable, "-c", typing], stdin=terminal, capture_output=True, text=True, check=True)
     os.close(keyboard)

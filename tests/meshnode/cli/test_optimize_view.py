@@ -5,7 +5,7 @@ import io
 import msgspec
 from rich.console import Console
 
-from meshnode.cli.optimize_view import render
+from meshnode.cli.optimize.view import render
 from meshnode.optimisation.instruction_diff import diff_instructions
 from meshnode.optimisation.results import OptimisationProgress, TrialProgress
 from meshnode.optimisation.search_space import Candidate

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from meshnode.cli.output_files import OutputFile, check_outputs, publish, write_result
+from meshnode.cli.common.output_files import OutputFile, check_outputs, publish, write_result
 from meshnode.cluster.security.certificates import make_authority
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnode.cli.plot import DOT, LINE, plot
+from meshnode.cli.common.plot import DOT, LINE, plot
 
 
 def test_dots_mark_values_and_the_line_follows_the_maximum() -> None:

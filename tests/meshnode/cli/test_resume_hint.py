@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from meshnode.cli.resume_hint import resume_command, with_resume_hint
+from meshnode.cli.runs.resume_hint import resume_command, with_resume_hint
 from meshnode.errors import BudgetUsedUp, Unreachable
 
 

@@ -1,6 +1,6 @@
 """The output of `meshnode runs show`."""
 
-from meshnode.cli.runs import _print
+from meshnode.cli.runs.commands import _print
 from meshnode.evaluation.store.runs import Run
 
 RUN = Run(

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.cli import serve
+from meshnode.cli.node import serve
 from meshnode.core.config.node import Config
 from meshnode.core.host.node_registry import is_running, running
 from meshnode.errors import MeshError

@@ -2,8 +2,8 @@
 
 from click.testing import CliRunner
 
-from meshnode.cli import status
-from meshnode.cli.status import _plain, details
+from meshnode.cli.monitoring import status
+from meshnode.cli.monitoring.status import _plain, details
 
 
 def test_nested_values_omit_brackets_and_empty_items():

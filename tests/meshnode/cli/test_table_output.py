@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from meshnode.cli import table_output
+from meshnode.cli.common import table_output
 from meshnode.errors import ConfigError
 from meshnode.evaluation.stored_row import StoredRow
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnode.cli import output, status
+from meshnode.cli.common import output
+from meshnode.cli.monitoring import status
 from tests.meshnode.cli.terminal import in_a_terminal
 
 COLUMNS = ("name", "state", "#busy", "tags")

@@ -7,7 +7,7 @@ from typing import Any
 
 from rich.console import Console
 
-from meshnode.cli.top import TopView
+from meshnode.cli.monitoring.top import TopView
 
 
 def drawn(members: list[dict[str, Any]], variables: list[dict[str, Any]]) -> list[str]:

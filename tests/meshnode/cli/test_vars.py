@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from meshnode.cli import vars as vars_command
+from meshnode.cli.variables import commands as vars_command
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.cli.terminal import in_a_terminal
 from tests.meshnode.server.standin import StandIn

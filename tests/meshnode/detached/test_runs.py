@@ -15,8 +15,8 @@ import pytest
 
 import meshnode
 from consensus.machines.runs import RunRecord
-from meshnode.cli.eval_run import request_chunks
-from meshnode.cli.http_client import post_lines
+from meshnode.cli.connection.http_client import post_lines
+from meshnode.cli.evaluate.execution import request_chunks
 from meshnode.cluster.membership import release_info
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.core.host.node_registry import LocalNode

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from meshnode.cli.run_rows import format_spend
+from meshnode.cli.runs.rows import format_spend
 from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.models.advertisements import GetOffers, NodeOffers, Offer

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshnode import runs
-from meshnode.cli.run_rows import print_comparison
+from meshnode.cli.runs.rows import print_comparison
 from meshnode.errors import MeshTimeout, Overloaded, RemoteError, UnknownMethod
 from meshnode.evaluation import outages
 from meshnode.evaluation.coordinator import evaluate

@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from meshnode.cli.node_options import _model_urls
+from meshnode.cli.node.options import _model_urls
 from meshnode.core.config.models import settings_of
 from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from meshnode.cli.doctor import _check_component
+from meshnode.cli.doctor.command import _check_component
 from meshnode.core.host import failed_writes
 from meshnode.errors import AppError, StorageError
 from meshnode.evaluation.store import buffered_writer, open_runs

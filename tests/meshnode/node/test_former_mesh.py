@@ -11,7 +11,7 @@ import pytest
 import meshnode
 from consensus.machines.composite import Machine
 from consensus.machines.promotions import Promote
-from meshnode.cli import serve
+from meshnode.cli.node import serve
 from meshnode.errors import JoinError
 from meshnode.node import former_mesh, reconnect
 from tests.meshnode.cluster.security.conftest import new_key_file

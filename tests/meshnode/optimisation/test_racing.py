@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from meshnode.cli.optimize_report import report
+from meshnode.cli.optimize.report import report
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.store import open_runs
 from meshnode.optimisation import registry

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshnode import runs
-from meshnode.cli.http_client import get
+from meshnode.cli.connection.http_client import get
 from meshnode.core.host.node_registry import registered
 from meshnode.errors import Unreachable
 from meshnode.server import mesh_runs

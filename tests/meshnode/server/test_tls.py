@@ -9,7 +9,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from meshnode import Config, Node, runs
-from meshnode.cli.http_client import get
+from meshnode.cli.connection.http_client import get
 from meshnode.core.host.node_registry import CA_VARIABLE, find, registered
 from meshnode.errors import ConfigError, InvalidInput, Unreachable
 from tests.certificates import write_certificate

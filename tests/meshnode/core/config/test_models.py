@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from consensus.machines.ledger import Rules
-from meshnode.cli.node_options import load
+from meshnode.cli.node.options import load
 from meshnode.core.config.models import limits_of, settings_of
 from meshnode.core.config.node import Config
 from meshnode.errors import ConfigError

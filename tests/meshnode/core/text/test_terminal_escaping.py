@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import meshnode.cli
-from meshnode.cli.output import print_json, print_pairs, print_status, print_table, print_value
+from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table, print_value
 from meshnode.core.text.terminal_escaping import visible, visible_json
 
 
@@ -56,6 +56,6 @@ def test_a_value_cannot_hide_later_output(capsys: pytest.CaptureFixture[str]) ->
 def test_all_commands_write_through_one_file() -> None:
     """The exceptions update a line in place or stream their output."""
     writes = re.compile(r"sys\.std(out|err)(\.buffer)?\.write\(|click\.s?echo\(|(?<![.\w])print\(")
-    files = Path(meshnode.cli.__path__[0]).glob("*.py")
-    found = {path.name for path in files if writes.search(path.read_text())}
-    assert found <= {"output.py", "__init__.py", "demos.py", "cluster_logs.py", "ask.py"}
+    root = Path(meshnode.cli.__path__[0])
+    found = {str(path.relative_to(root)) for path in root.rglob("*.py") if writes.search(path.read_text())}
+    assert found <= {"common/output.py", "__init__.py", "optimize/demos.py", "cluster/logs.py", "models/ask.py"}

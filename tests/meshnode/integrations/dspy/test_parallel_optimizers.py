@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 import meshnode
-from meshnode.cli.runs import runs
+from meshnode.cli.runs.commands import runs
 from meshnode.server import run_queries
 from tests.e2e.conftest import ROOT, Cluster
 from tests.meshnode.integrations.dspy.app import app

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from dspy.utils import DummyLM
 
 from meshnode import runs
-from meshnode.cli.runs import runs as runs_command
+from meshnode.cli.runs.commands import runs as runs_command
 from meshnode.evaluation.store import open_runs
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver

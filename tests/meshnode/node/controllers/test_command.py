@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import meshnode as package
-from meshnode.cli.advice import _effect
+from meshnode.cli.monitoring.advice import _effect
 from meshnode.core.config.controllers import ControllerSettings
 from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine

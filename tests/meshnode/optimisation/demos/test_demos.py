@@ -22,7 +22,7 @@ from consensus.selection.agreement import read
 from consensus.selection.candidates import Merged, merge
 from consensus.selection.choice import Weights
 from consensus.selection.scores import SCALE
-from meshnode.cli.demos import demos
+from meshnode.cli.optimize.demos import demos
 from meshnode.optimisation.demos import RoundProgress, Selection, of_proof
 from meshnode.optimisation.demos.journal import SignedMessageLog, SignedMessages
 from meshnode.optimisation.demos.progress import describe

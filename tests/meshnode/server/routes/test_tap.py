@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from meshnode.cli.tap import readable
+from meshnode.cli.monitoring.tap import readable
 from meshnode.core.tracing import Span
 from meshnode.errors import InvalidInput
 from meshnode.server.routes.tap import TapRoutes

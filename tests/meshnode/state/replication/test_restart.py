@@ -13,7 +13,7 @@ import meshnode
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import Rules
 from consensus.machines.promotions import Promote
-from meshnode.cli import http_client
+from meshnode.cli.connection import http_client
 from meshnode.core import state_freshness
 from meshnode.core.serialization import pack
 from meshnode.evaluation.scheduler.messages import RunTask

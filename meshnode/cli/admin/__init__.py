@@ -1,0 +1,1 @@
+"""Commands for keys, certificates, backups and recovery."""

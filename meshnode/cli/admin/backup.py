@@ -1,0 +1,146 @@
+"""The `backup` and `restore` commands."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.options import json_option, node_option, runs_option
+from meshnode.cli.common.output import print_json, print_status
+from meshnode.cli.connection.http_client import get_stream
+from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
+
+if TYPE_CHECKING:
+    from meshnode.backup.restore import Contents
+
+PATH = click.Path(path_type=Path, dir_okay=False)
+
+
+@click.command()
+@click.argument("file", type=PATH)
+@node_option
+@json_option
+def backup(file: Path, node: str | None, as_json: bool) -> None:
+    """Back up a running mesh to FILE.
+
+    The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key
+    files. It needs the node's token. FILE is readable by its owner only, and is replaced only by a complete backup.
+    """
+    from meshnode.backup.records import DamagedBackup, End, read_records
+    from meshnode.core.host.atomic_files import AtomicFile
+
+    size = 0
+    try:
+        with AtomicFile(file) as pending:
+            with get_stream(node, "/backup") as response:
+
+                def copy(count: int) -> bytes:
+                    nonlocal size
+                    data = response.read(count)
+                    try:
+                        size += pending.file.write(data)
+                    except OSError as error:  # not an error of the connection
+                        raise _unwritable(file, error) from None
+                    return data
+
+                end = next(record for record in read_records(copy) if isinstance(record, End))
+            pending.commit()
+    except DamagedBackup as error:
+        raise MeshError(f"no backup was written, because {error}; see the node's log, and retry") from None
+    except MeshError:
+        raise
+    except OSError as error:
+        raise _unwritable(file, error) from None
+    for warning in end.warnings:
+        print_status(f"warning: {warning}")
+    if as_json:
+        print_json({"file": str(file), "bytes": size, "runs": end.runs, "warnings": end.warnings})
+    else:
+        print_status(f"{file} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
+
+
+@click.command()
+@click.argument("file", type=PATH)
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The stopped node's data directory, or a new one [the `data_dir` setting].",
+)
+@click.option("--config", "config_file", metavar="FILE", type=PATH, help="The node's settings, as for `start`.")
+@runs_option
+@click.option("--dry-run", is_flag=True, help="Only verify and describe the backup.")
+@json_option
+def restore(
+    file: Path, data_dir: Path | None, config_file: Path | None, url: str | None, dry_run: bool, as_json: bool
+) -> None:
+    """Restore a mesh from the backup in FILE.
+
+    Run it on one host, as the node's user, while that node is stopped. The node then starts as the only voter of a new
+    epoch, and every node that it reaches follows it. Their runs stay visible, and their earlier state is kept in their
+    data directories. A damaged backup is rejected before anything changes.
+    """
+    from meshnode.backup.records import DamagedBackup
+    from meshnode.backup.restore import restore_backup, verify_backup
+    from meshnode.cli.node.options import load
+
+    if not dry_run and (data_dir := data_dir or load(config_file).data_dir) is None:
+        raise ConfigError("a restore needs a data directory; name the node's with --data-dir")
+    try:
+        with file.open("rb") as opened:
+            if not opened.seekable():
+                raise InvalidInput(f"{file} must be a regular file, because it is read twice")
+            contents = verify_backup(opened)
+            report = _describe(contents)
+            done = None if dry_run or data_dir is None else restore_backup(opened, contents, data_dir, url)
+    except DamagedBackup as error:
+        raise InvalidInput(f"{file} is not a usable backup, so nothing was changed: {error}") from None
+    except MeshError:
+        raise
+    except OSError as error:
+        raise InvalidInput(f"cannot read {file}: {error.strerror}") from None
+    for warning in report["warnings"]:
+        print_status(f"warning: {warning}")
+    if as_json:
+        aside = None if done is None or done.aside is None else str(done.aside)
+        print_json(report | ({} if done is None else {"node_id": done.node_id, "epoch": done.epoch, "aside": aside}))
+        return
+    counts = ", ".join(f"{name}: {report[name]}" for name in ("variables", "keys", "limits", "runs"))
+    if done is None:
+        print_status(f"{file} is intact: mesh {report['mesh_id']} ({counts}); nothing was changed")
+        return
+    print_status(f"{data_dir} holds a new epoch of mesh {report['mesh_id']} ({counts})")
+    if done.aside is not None:
+        print_status(f"its earlier state is kept in {done.aside}")
+    print_status(f"start the node with --data-dir {data_dir} and the mesh's key; the other nodes follow by themselves")
+
+
+def _describe(contents: Contents) -> dict[str, Any]:
+    from consensus.machines.runs import ACTIVE
+
+    machine, header = contents.machine, contents.header
+    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.created))
+    warnings = [
+        f"revocations and spending after {taken} are not in the backup: keys revoked since then work again, and "
+        "budgets allow that money again; repeat the revocations, and check `meshnode spend`",
+        *contents.warnings,
+    ]
+    if active := sum(record.status in ACTIVE for record in machine.runs):
+        warnings.append(f"runs and jobs that were in progress will continue from the backup: {active}")
+    return {
+        "mesh_id": header.mesh_id,
+        "created": header.created,
+        "release": header.release,
+        "variables": len(machine.variables),
+        "keys": sum(1 for _ in machine.api_keys),
+        "limits": len(machine.ledger),
+        "runs": len(contents.runs),
+        "warnings": warnings,
+    }
+
+
+def _unwritable(file: Path, error: OSError) -> StorageError:
+    return StorageError(f"cannot write {file}: {error.strerror}; choose another place, or free some space")

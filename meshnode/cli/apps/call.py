@@ -1,0 +1,109 @@
+"""The `call` and `leave` commands."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.options import DashValueCommand, json_option, node_option
+from meshnode.cli.common.output import print_json, print_status
+from meshnode.cli.connection.http_client import get, post
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout
+
+if TYPE_CHECKING:
+    from meshnode.core.host.node_registry import LocalNode
+
+_RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and another node with a data directory"
+
+
+@click.command(cls=DashValueCommand)
+@click.argument("method")
+@click.argument("args", metavar="[ARGS-JSON]", default="null")
+@click.option("--to", metavar="NAME", help="The node that has the handler, by name or id [the local node].")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    metavar="S",
+    type=click.FloatRange(0.001, 86_400),
+    help="Seconds to wait for the response.",
+)
+@node_option
+@json_option
+def call(method: str, args: str, to: str | None, timeout_s: float | None, node: str | None, as_json: bool) -> None:
+    """Call a handler on a node and print the result.
+
+    ARGS-JSON is one JSON value. Anything else is passed as a string.
+    """
+    del as_json  # the result can be any value, so it is always JSON
+    body = {"method": method, "args": _parse(args), "to": to, "timeout_s": timeout_s}
+    # Without --timeout the node's timeout applies; this one only guards against a hung node.
+    response = post(_entry_node(node, to, method), "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
+    print_json(response["result"])
+
+
+@click.command()
+@node_option
+@json_option
+def leave(node: str | None, as_json: bool) -> None:
+    """Retire a node from the mesh and stop it.
+
+    The node gives up its vote and finishes its tasks. The command reports how many failures the remaining voters
+    tolerate. For a restart or maintenance, send SIGTERM instead: a server then keeps its vote.
+    """
+    from meshnode.core.host.node_registry import find, process_start
+
+    found = find(node)
+    started = found.pid and process_start(found.pid)
+    settings = get(found, "/config")["values"]
+    limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
+    leaving = post(found, "/leave")
+    remaining = {key: leaving[key] for key in ("durability", "failure_tolerance", "voters_down") if key in leaving}
+    if leaving.get("durability") and not as_json:  # print now: in a container, this command ends with the node
+        print_status(f"without {leaving['leaving']}, {leaving['durability']}")
+        if leaving["failure_tolerance"] < 0:
+            print_status(f"to resume writes, start {', '.join(leaving['voters_down'])} again; {_RETIRE_ADVICE}")
+    # Wait for a local node to exit, so that the next command can reuse its ports and data directory.
+    deadline = time.monotonic() + limit_s
+    while found.pid and started and process_start(found.pid) == started:
+        if time.monotonic() > deadline:
+            raise MeshTimeout(f"{leaving['leaving']} (pid {found.pid}) has not left after {limit_s:g} s; see its log")
+        time.sleep(0.02)
+    if as_json:
+        print_json({"left": leaving["leaving"], **remaining})
+    else:
+        print_status(f"{leaving['leaving']} has left")
+
+
+def _entry_node(node: str | None, to: str | None, method: str) -> LocalNode:
+    """Choose the node to contact. Any local node can forward a call to another node or an ecosystem."""
+    from meshnode.core.host.node_registry import find, find_any, running
+
+    if to is not None:
+        return find_any(node)
+    if node is not None or len(running()) < 2:
+        return find(node)
+    one = find_any(node)
+    try:
+        ecosystems = {role["role"].partition(".")[0] for role in get(one, "/ecosystems")}
+    except MeshError:  # release 0.1.0 has no ecosystems
+        return find(node)
+    if method in ecosystems:
+        return one
+    try:
+        return find(node)
+    except MeshError as error:
+        known = ", ".join(sorted(ecosystems)) or "none"
+        raise MeshError(
+            f"no ecosystem {method!r} runs in this mesh; available: {known}; for a handler of that name, {error}"
+        ) from None
+
+
+def _parse(text: str) -> Any:
+    from meshnode.core.text.parse_values import json_or_text
+
+    try:
+        return json_or_text(text)
+    except InvalidInput as error:
+        raise click.BadParameter(str(error), param_hint="ARGS-JSON") from None

@@ -1,0 +1,176 @@
+"""The `app push`, `rollback` and `list` commands, which deploy an app to other hosts."""
+
+from __future__ import annotations
+
+import os
+import time
+from base64 import b64encode
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.options import json_option, node_option, pairs_of
+from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.connection.http_client import NodeTarget, get, post
+from meshnode.cli.connection.temporary_node import resolve_node_path, seed_options
+from meshnode.errors import AppError, MeshError
+
+if TYPE_CHECKING:
+    from meshnode.core.config.secrets import ConfiguredSecrets
+    from meshnode.workers.deploy.bundle import File
+
+_to = click.option(
+    "--to", metavar="HOST", multiple=True, help="Only this host; repeat for more. [all that accept apps]"
+)
+_tag = click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only hosts with this tag; repeat for more.")
+
+
+@click.group()
+def app() -> None:
+    """Deploy an app's folder to other hosts.
+
+    Hosts opt in with `meshnode start --accept-apps DIR --app app:app`. The mesh must have a key.
+    """
+
+
+@app.command()
+@click.argument("folder", type=click.Path(path_type=Path), default=".")
+@_to
+@_tag
+@click.option("--dry-run", is_flag=True, help="Only list the files that would be sent or excluded.")
+@click.option("--skip-build", is_flag=True, help="Switch without building the programs first.")
+@seed_options
+@node_option
+@json_option
+def push(
+    folder: Path,
+    to: tuple[str, ...],
+    tags: tuple[str, ...],
+    dry_run: bool,
+    skip_build: bool,
+    node: NodeTarget,
+    as_json: bool,
+) -> None:
+    """Send FOLDER [.] to hosts, which build it and then switch.
+
+    Secrets, virtual environments and files matched by .gitignore are excluded. In .meshnodeignore, add more patterns,
+    or "!name" to include a file anyway. Exit 1 if a host rejects the app.
+    """
+    from meshnode.workers.deploy.collect_files import gather
+    from meshnode.workers.deploy.reload import TIMEOUT_S
+
+    files, excluded = gather(folder, local_secrets(node, dry_run=dry_run))
+    if dry_run:
+        if as_json:
+            print_json({"files": [one.path for one in files], "at_home": excluded})
+            return
+        for one in files:
+            print_status(f"{one.size:>10,}  {one.path}")
+    if not as_json:
+        print_status(describe_shipment(files, excluded))
+    if dry_run:
+        return
+    sent = [
+        {"path": one.path, "data": b64encode(one.data or b"").decode(), "executable": one.executable} for one in files
+    ]
+    body: dict[str, Any] = {"files": sent, "to": to, "tags": pairs_of(tags, "--tag", "gpu=yes")}
+    if skip_build:  # older nodes reject the field
+        body["skip_build"] = True
+    _print_results(post(node, "/app/push", body, timeout_s=2 * TIMEOUT_S), as_json)
+
+
+@app.command()
+@_to
+@_tag
+@seed_options
+@node_option
+@json_option
+def rollback(to: tuple[str, ...], tags: tuple[str, ...], node: NodeTarget, as_json: bool) -> None:
+    """Roll hosts back to the previous app version."""
+    from meshnode.workers.deploy.reload import TIMEOUT_S
+
+    body = {"to": to, "tags": pairs_of(tags, "--tag", "gpu=yes")}
+    _print_results(post(node, "/app/rollback", body, timeout_s=2 * TIMEOUT_S), as_json)
+
+
+@app.command("list")
+@seed_options
+@node_option
+@json_option
+def list_hosts(node: NodeTarget, as_json: bool) -> None:
+    """List the hosts that accept apps, and their versions."""
+    found = get(node, "/app")
+    if as_json:
+        print_json(found)
+    elif found:
+        rows = ((one["host"], one["version"] or "-", one["sender"] or "-", _when(one["at"])) for one in found)
+        print_table(("host", "version", "sent by", "at"), rows)
+    else:
+        print_status("no host accepts apps; start hosts with --accept-apps DIR --app app:app")
+
+
+def describe_shipment(files: Sequence[File], excluded: list[str]) -> str:
+    """Return one line on the files that are sent, and those that are not."""
+    count = f"{len(files)} file{'' if len(files) == 1 else 's'}, {sum(one.size for one in files):,} bytes"
+    return f"{count}; not sent: {_abbreviate(excluded)}" if excluded else count
+
+
+def local_secrets(node: NodeTarget, *, dry_run: bool) -> ConfiguredSecrets:
+    """Collect the secrets of this host's configuration and running nodes. The sending node must respond."""
+    from meshnode.core.config.secrets import ConfiguredSecrets
+    from meshnode.core.config.sources import find_file
+    from meshnode.core.host.node_registry import LocalNode, find_any, running
+
+    secrets = ConfiguredSecrets()
+    for file in filter(None, (find_file(None), os.environ.get("MESHNODE_MODELS_FILE"))):
+        secrets.add_toml(Path(str(file)))
+    senders = set() if dry_run else {node if isinstance(node, LocalNode) else find_any(node)}
+    for one in {*senders, *running()}:
+        secrets.values.update(filter(None, (one.token, one.model_key)))
+        try:
+            config = get(one, "/config")
+        except MeshError:
+            if one in senders:
+                raise
+        else:
+            secrets.add_settings(config["values"], Path(resolve_node_path(".", one) or "."))
+    return secrets
+
+
+def _print_results(response: dict[str, Any], as_json: bool) -> None:
+    """Print each host's result. Raises AppError if any failed."""
+    hosts = response["hosts"]
+    if as_json:
+        print_json(response)
+    else:
+        for one in hosts:
+            if "error" not in one:
+                running = f"version {one['version'] or '(unknown)'}" if one["version"] or one["programs"] else "no app"
+                print_status(f"{one['host']} runs {running}: {_changes(one)}")
+        versions = {one["version"] for one in hosts if "error" not in one}
+        if len(versions) > 1:
+            print_status(f"the hosts run {len(versions)} app versions, because their installed packages differ")
+        for version, names in response["others"].items():
+            summary = f"{', '.join(names)} still runs version {version or '(unknown)'}, from its local files"
+            print_status(f"{summary}; run `meshnode reload` there to reload them")
+    if refused := [f"{one['host']}: {one['error']}" for one in hosts if "error" in one]:
+        if switched := [f"--to {one['host']}" for one in hosts if "error" not in one]:
+            refused.append(f"to undo the change on the other hosts, run `meshnode app rollback {' '.join(switched)}`")
+        raise AppError("; ".join(refused))
+
+
+def _changes(one: dict[str, Any]) -> str:
+    summary = [
+        f"{len(one[what])} {what} ({_abbreviate(one[what])})" for what in ("added", "changed", "removed") if one[what]
+    ]
+    return ", ".join(summary) or "no file changed"
+
+
+def _abbreviate(names: list[str]) -> str:
+    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+
+
+def _when(at: float | None) -> str:
+    return "-" if at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(at))

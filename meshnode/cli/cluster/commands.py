@@ -1,0 +1,218 @@
+"""The `cluster` commands, which run several local nodes as processes or Docker containers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from meshnode.cli.common.options import json_option
+from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.connection.http_client import get
+from meshnode.errors import MeshError
+
+docker_option = click.option("--docker", "in_docker", is_flag=True, help="Use containers instead of processes.")
+project_option = click.option(
+    "--project",
+    metavar="NAME",
+    default="meshnode",
+    help="With --docker: the container name prefix [meshnode].",
+)
+
+
+@click.group()
+def cluster() -> None:
+    """Run several nodes on this machine, to try things out."""
+
+
+@cluster.command()
+@click.option("-n", "--nodes", "count", metavar="N", type=click.IntRange(1, 64), default=3, help="How many nodes [3].")
+@click.option("--app", metavar="MODULE:ATTR", help="The app each node runs, from the current directory.")
+@click.option("--workers", metavar="N", type=int, help="Worker processes of each node [1].")
+@click.option(
+    "--port",
+    metavar="N",
+    type=click.IntRange(0, 65530),
+    default=0,
+    help="The first node's base port; its dashboard is at N+5. 0 picks free ports [0].",
+)
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="Store each node's state in DIR/NAME. By default nothing is persisted.",
+)
+@docker_option
+@click.option("--image", metavar="IMAGE", default="meshnode", help="With --docker: the image to run [meshnode].")
+@project_option
+@json_option
+def up(
+    count: int,
+    app: str | None,
+    workers: int | None,
+    port: int,
+    data_dir: Path | None,
+    in_docker: bool,
+    image: str,
+    project: str,
+    as_json: bool,
+) -> None:
+    """Start nodes until N are running.
+
+    Running nodes are left alone.
+    """
+    from meshnode.cli.cluster import containers as cluster_containers
+    from meshnode.cli.cluster import processes as cluster_processes
+
+    if in_docker and data_dir is not None:
+        raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume until `down`")
+    if in_docker:
+        docker_project = cluster_containers.DockerProject(project)
+        nodes, started = cluster_containers.up(docker_project, count, image=image, app=app, workers=workers, port=port)
+        hints = _container_hints(docker_project, nodes, image)
+    else:
+        nodes, started = cluster_processes.up(count, app=app, workers=workers, data_dir=data_dir, port=port)
+        hints = _process_hints(nodes, _first_program(nodes))
+    if as_json:
+        print_json(nodes)
+        return
+    print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
+    print_status(f"started {started} nodes; {len(nodes)} are running. Next:")
+    width = max(map(len, hints))
+    for what, hint in hints.items():
+        print_status(f"  {what:<{width}}  {hint}")
+
+
+@cluster.command()
+@docker_option
+@project_option
+@json_option
+def down(in_docker: bool, project: str, as_json: bool) -> None:
+    """Stop every node that `up` started.
+
+    A node that does not stop by itself is killed after a while.
+    """
+    from meshnode.cli.cluster import containers as cluster_containers
+    from meshnode.cli.cluster import processes as cluster_processes
+
+    if in_docker:
+        stopped, forced = cluster_containers.down(cluster_containers.DockerProject(project))
+    else:
+        stopped, forced = cluster_processes.down()
+    if as_json:
+        print_json({"stopped": stopped, "forced": forced})
+        return
+    print_status(f"stopped {', '.join(stopped)}" if stopped else "no cluster nodes were running")
+    if forced:
+        print_status(f"killed because they did not stop in time: {', '.join(forced)}")
+
+
+@cluster.command()
+@docker_option
+@project_option
+@json_option
+def status(in_docker: bool, project: str, as_json: bool) -> None:
+    """List the nodes that `up` started.
+
+    Exit 1 if one of them has died.
+    """
+    nodes = _nodes(in_docker, project)
+    if as_json:
+        print_json(nodes)
+    elif nodes:
+        print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
+    else:
+        print_status(f"no cluster is up; start one: meshnode cluster up -n 3{' --docker' if in_docker else ''}")
+    if any(node["state"] != "running" for node in nodes):
+        click.get_current_context().exit(1)
+
+
+@cluster.command()
+@click.argument("name", required=False)
+@click.option("-f", "--follow", is_flag=True, help="Stream new log lines until Ctrl-C.")
+@click.option(
+    "--tail",
+    metavar="N",
+    type=click.IntRange(0),
+    default=100,
+    help="The number of recent lines to show per node [100].",
+)
+@docker_option
+@project_option
+def logs(name: str | None, follow: bool, tail: int, in_docker: bool, project: str) -> None:
+    """Print the logs of all nodes, or of one."""
+    from meshnode.cli.cluster.logs import show
+
+    found = {node["name"]: node for node in _nodes(in_docker, project)}
+    if not found:
+        raise MeshError("no cluster is up, so there are no logs")
+    if name is not None and name not in found:
+        raise MeshError(f"no node {name!r} in the cluster; available: {', '.join(found)}")
+    wanted = found if name is None else {name: found[name]}
+    if in_docker:
+        reading = ["docker", "logs", "--tail", str(tail), *(["--follow"] if follow else [])]
+        show({one: [*reading, node["container"]] for one, node in wanted.items()})
+    else:
+        reading = ["tail", "-n", str(tail), *(["-F"] if follow else [])]
+        show({one: [*reading, node["log"]] for one, node in wanted.items()})
+
+
+def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
+    from meshnode.cli.cluster import containers as cluster_containers
+    from meshnode.cli.cluster import processes as cluster_processes
+
+    return (
+        cluster_containers.status(cluster_containers.DockerProject(project))
+        if in_docker
+        else cluster_processes.status()
+    )
+
+
+def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str, str]:
+    first, last = nodes[0]["name"], nodes[-1]["name"]
+    needed = "" if program else "    # needs an --app; `meshnode init` writes a small one"
+    return {
+        "dashboard": f"http://{nodes[0]['http']}/",
+        "members": "meshnode members",
+        "set": "meshnode vars register temperature float 0.7",
+        "read": "meshnode vars get temperature",
+        "call": f"meshnode call METHOD ARGS-JSON --to {last} --node {first}    # a handler of your --app",
+        "one more": f"meshnode start --port 0 --seed {nodes[0]['gossip']}",
+        "logs": "meshnode cluster logs -f",
+        "stop": "meshnode cluster down",
+        # The suggested next command comes last. Without --node, it uses any node of the cluster.
+        "evaluate": f"meshnode eval {program or 'PROGRAM'} DATA.jsonl --metric exact{needed}",
+    }
+
+
+def _first_program(nodes: list[dict[str, Any]]) -> str | None:
+    """The first of the mesh's programs, if it has any."""
+
+    programs = get(nodes[0]["http"], "/programs")
+    return programs[0]["name"] if programs else None
+
+
+def _container_hints(docker_project: Any, nodes: list[dict[str, Any]], image: str) -> dict[str, str]:
+    first, last = nodes[0], nodes[-1]
+    inside, other = f"docker exec {first['container']} meshnode", f"docker exec {last['container']} meshnode"
+    project_flags = docker_project.flags
+    return {
+        "seed": f"{first['gossip']}, in containers on the network {docker_project.network}",
+        "one more": (
+            f"meshnode cluster up -n {len(nodes) + 1} --docker{project_flags}{_flag('image', image, 'meshnode')}"
+        ),
+        "dashboard": f"http://{first['http']}/",
+        "sign in": f"{inside} page --token",
+        "members": f"{inside} members",
+        "set": f"{inside} vars register temperature float 0.7",
+        "read": f"{other} vars get temperature",
+        "call": f"{inside} call METHOD ARGS-JSON --to {last['name']}    # a handler of your --app",
+        "cut off": f"docker network disconnect {docker_project.network} {last['container']}    # connect heals it",
+        "logs": f"meshnode cluster logs -f --docker{project_flags}",
+        "stop": f"meshnode cluster down --docker{project_flags}",
+    }
+
+
+def _flag(name: str, value: str, default: str) -> str:
+    return "" if value == default else f" --{name} {value}"

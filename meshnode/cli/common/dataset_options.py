@@ -1,0 +1,149 @@
+"""Dataset arguments, and their validation before a command starts work."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import click
+
+from meshnode.cli.common.output import print_status
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+data_argument = click.argument("data", metavar="DATA…", nargs=-1, required=True)
+_map_option = click.option(
+    "--map",
+    "columns",
+    metavar="NAME=COLUMN,…",
+    multiple=True,
+    help="Take NAME from this column of the data: question=prompt,answer=gold.",
+)
+_NO_HEADER = "meshnode.no_header"
+
+
+def _note_no_header(context: click.Context, _parameter: click.Parameter, is_given: bool) -> None:
+    context.meta[_NO_HEADER] = is_given
+
+
+_no_header_option = click.option(
+    "--no-header",
+    is_flag=True,
+    expose_value=False,
+    callback=_note_no_header,
+    help="The first row of a table is an example. Take its columns by position: --map question=1,answer=2.",
+)
+
+
+def columns_option(command: _Command) -> _Command:
+    """Add --map, which the command receives as `columns`, and --no-header, which `precheck_files` applies."""
+    return _map_option(_no_header_option(command))
+
+
+def _require_metric(context: click.Context, _parameter: click.Parameter, metric: Any) -> Any:
+    if metric in (None, ()) and not context.resilient_parsing:
+        raise click.UsageError("specify how answers are scored, for example --metric exact")
+    return metric
+
+
+metric_option = click.option(
+    "--metric",
+    metavar="M",
+    callback=_require_metric,
+    help="exact, contains, f1, semantic, number, choice, or the name of an @app.metric.",
+)
+
+
+metrics_option = click.option(
+    "--metric",
+    "metrics",
+    metavar="M",
+    multiple=True,
+    callback=_require_metric,
+    help="exact, contains, f1, semantic, number, choice, or the name of an @app.metric. exact@FIELD compares another "
+    "field. Repeat it for further scores.",
+)
+
+
+@dataclass(frozen=True)
+class _Head:
+    """The first examples of a data source that can be read more than once."""
+
+    examples: Iterable[dict[str, Any]]
+    limit: int | None
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        return itertools.islice(self.examples, self.limit)
+
+
+@dataclass(frozen=True)
+class CheckedDataset:
+    """The examples from all files. total: None for a one-pass source. warning: why the metric may not suit them."""
+
+    examples: Iterable[Mapping[str, Any]]
+    total: int | None
+    warning: str | None
+    paths: Sequence[str] = ()
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Print the metric warning around a block.
+
+        In a terminal it comes first, so that the user can cancel. Otherwise it comes after the block.
+        """
+        warning = f"warning: {self.warning}" if self.warning else ""
+        is_terminal = sys.stderr.isatty()
+        if warning and is_terminal:
+            print_status(warning)
+        yield
+        if warning and not is_terminal:
+            print_status(warning)
+
+
+def precheck_files(
+    data: Sequence[str], columns: Sequence[str], metric: str, limit: int | None = None
+) -> CheckedDataset:
+    """Read the files once up front, to report a bad line early. Raises InvalidInput."""
+    from meshnode.evaluation.datasets import read_examples
+    from meshnode.evaluation.metric_precheck import SAMPLE_SIZE
+
+    _show_warnings()
+    if "-" in data and sys.stdin.isatty():
+        print_status("type the examples, one JSON object per line; finish with Ctrl-D")
+    context = click.get_current_context(silent=True)
+    examples = read_examples(*data, columns=columns or None, header=not (context and context.meta.get(_NO_HEADER)))
+    head = _Head(examples, limit)
+    reading = iter(head)
+    if not examples.can_be_read_again:
+        first = list(itertools.islice(reading, 1))  # reading more could block on a slow source
+        return CheckedDataset(itertools.chain(first, reading), None, _metric_warning(metric, first), examples.paths)
+    first = list(itertools.islice(reading, SAMPLE_SIZE))
+    return CheckedDataset(head, len(first) + sum(1 for _ in reading), _metric_warning(metric, first), examples.paths)
+
+
+def _metric_warning(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
+    from meshnode.evaluation.metric_precheck import metric_mismatch
+    from meshnode.evaluation.metrics import METRICS
+
+    problem = metric_mismatch(metric, examples) if metric in METRICS else None
+    return problem and f"{problem} (unless the app has a metric {metric!r} of its own)"
+
+
+def _show_warnings() -> None:
+    """Print dataset warnings as plain one-line messages."""
+    from meshnode.evaluation.datasets import DataWarning
+
+    others = warnings.showwarning
+
+    def show(message: Warning | str, category: type[Warning], *where: Any, **options: Any) -> None:
+        if issubclass(category, DataWarning):
+            print_status(f"warning: {message}")
+        else:
+            others(message, category, *where, **options)
+
+    warnings.showwarning = show

@@ -1,0 +1,156 @@
+"""submit and logs: run a script in the mesh, and read its output."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.options import budget_option, json_option, node_option, pairs_of, seconds_of
+from meshnode.cli.common.output import print_status
+from meshnode.cli.connection.http_client import NodeTarget, post_lines
+from meshnode.cli.connection.temporary_node import client_options, connect_node, seed_options
+from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
+from meshnode.cli.runs.control import attached_run
+from meshnode.cli.runs.detached import UPLOAD_S, connection_flags, notify_option, print_run_status
+from meshnode.errors import MeshError
+
+if TYPE_CHECKING:
+    from meshnode.jobs.request import Package
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGS]...")
+@click.option("--name", metavar="NAME", help="A name for the job, to use instead of its id.")
+@budget_option(description="Pause the job when its model requests have cost this much.")
+@click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
+@click.option("--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable of yours, encrypted.")
+@click.option("--env", metavar="NAME=VALUE", multiple=True, help="Set a variable that is not secret.")
+@click.option("--input", "stdin", metavar="TEXT", multiple=True, help="A line for input() to read; repeat for more.")
+@click.option("--timeout", metavar="DURATION", help="End the command after this long, such as 90, 30m or 12h.")
+@click.option(
+    "--restart",
+    type=click.Choice(["always", "never"]),
+    default="always",
+    help="Whether to start an interrupted job again. Use never for a script with side effects. [always]",
+)
+@click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job instead of paying for them.")
+@notify_option
+@click.option("--folder", metavar="DIR", type=FILE, help="The folder to ship and run in. [.]")
+@click.option("--here", is_flag=True, help="Run the job in the foreground on this machine. No mesh is needed.")
+@click.option(
+    "--out",
+    metavar="DIR",
+    type=FILE,
+    help="Show the output, wait for the end and write the job's files here. [with --here: results/RUN]",
+)
+@node_option
+@client_options
+@json_option
+def submit(
+    command: tuple[str, ...],
+    secrets: tuple[str, ...],
+    folder: Path | None,
+    here: bool,
+    out: Path | None,
+    node: str | None,
+    seed: tuple[str, ...],
+    key_file: Path | None,
+    as_json: bool,
+    **given: Any,
+) -> None:
+    """Run a script, a notebook or any command in the mesh.
+
+    The folder is shipped, and its packages are installed. If the host is lost, the job starts again elsewhere, and the
+    model responses that it has paid for are replayed. Options go before SCRIPT; for another program, write
+    `meshnode submit -- inspect eval task.py`.
+    """
+    from meshnode.cli.apps.deploy import local_secrets
+    from meshnode.evaluation.run_writer import user_at_host
+    from meshnode.jobs.request import package
+
+    timeout = given.pop("timeout")
+    options = given | {
+        "tags": pairs_of(given["tags"], "--tag", "gpu=yes"),
+        "env": pairs_of(given["env"], "--env", "LOG_LEVEL=debug"),
+        "stdin": "".join(f"{line}\n" for line in given["stdin"]),
+        "secrets": _values_of(secrets),
+        "timeout_s": None if timeout is None else seconds_of(timeout, "--timeout"),
+        "by": user_at_host(),
+    }
+    known = local_secrets(node, dry_run=True)
+    if key_file is not None:
+        known.add_file(key_file)
+    packed = package(command, folder, options, known)
+    _report(packed)
+    if here:
+        from meshnode.cli.jobs.here import run_here
+
+        run_here(packed, node, seed, key_file, out, as_json=as_json)
+        return
+    with connect_node(node, seed, key_file) as target:
+        status = _upload(packed, target)
+        if out is not None:
+            print_status(f"submitted job {status['run']}; Ctrl-C ends only the wait")
+            wait_for_job(status, target, out, as_json=as_json, shows_log=True)
+            return
+    print_run_status(status, as_json=as_json)
+    if not as_json:
+        run = shlex.join([status["run"], *connection_flags(node, seed, key_file)])
+        print_status(f"read its output with `meshnode logs --follow {run}`")
+        print_status(f"get its files with `meshnode runs wait --out results {run}`")
+
+
+@click.command()
+@click.argument("run")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing until the job ends or pauses.")
+@node_option
+@seed_options
+def logs(run: str, follow: bool, node: NodeTarget) -> None:
+    """Print a job's output."""
+    if (attached := attached_run(run, node)) is not None:
+        print_local_log(attached)
+        return
+    try:
+        follow_log(run, node, follow=follow)
+    except MeshError as error:
+        try:
+            print_local_log(run)  # a job that ran with --here
+        except MeshError:
+            raise error from None
+
+
+def _values_of(names: tuple[str, ...]) -> dict[str, str]:
+    for name in names:
+        if "=" in name:
+            raise click.BadParameter("give only the name of a variable that you have exported", param_hint="--secret")
+        if not os.environ.get(name):
+            raise click.BadParameter(f"the variable {name} is not set; export it first", param_hint="--secret")
+    return {name: os.environ[name] for name in names}
+
+
+def _report(packed: Package) -> None:
+    from meshnode.cli.apps.deploy import describe_shipment
+
+    print_status(describe_shipment(packed.request.project.files, packed.excluded))
+    own = {flag for option in submit.params for flag in option.opts} & {"--budget-usd", "--secret", "--reuse", "--here"}
+    if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
+        print_status(f"warning: {misplaced[0]} comes after the script, so it goes to the script and not to meshnode")
+
+
+def _upload(packed: Package, node: NodeTarget) -> dict[str, Any]:
+    import msgspec
+
+    from meshnode.workers.deploy.project import project_chunks
+
+    def body() -> Iterator[bytes]:
+        yield msgspec.json.encode(packed.request) + b"\n"
+        yield from project_chunks(packed.folder, packed.request.project)
+
+    [status] = post_lines(node, "/jobs", body(), timeout_s=UPLOAD_S)
+    return status

@@ -1,0 +1,79 @@
+"""`submit --here`: runs a job in the foreground, on a temporary node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import msgspec
+
+from meshnode.cli.common.output import print_status, result_stream
+from meshnode.cli.connection.temporary_node import run_temporary_node, temporary_node_config
+from meshnode.cli.jobs.output import finish_job, write_output
+from meshnode.core.config.vendors import VENDORS
+from meshnode.core.host.node_registry import find_any, running
+from meshnode.core.logs import configure_logs
+from meshnode.core.runtime.event_loop import run
+from meshnode.errors import MeshError
+from meshnode.evaluation.budget import spent_on
+from meshnode.jobs.api import download
+from meshnode.jobs.request import Package
+
+
+def run_here(
+    packed: Package, node: str | None, seeds: tuple[str, ...], key_file: Path | None, out: Path | None, *, as_json: bool
+) -> None:
+    """Run a job with the models of the given or local mesh, or without one, with the user's own provider keys."""
+    if packed.request.tags or packed.request.notify:
+        raise click.BadParameter("--tag and --notify need a job in the mesh; leave them out", param_hint="--here")
+    if not seeds and (node is not None or running()):
+        if (gossip := find_any(node).gossip) is None:
+            raise click.BadParameter(
+                "cannot use a remote --node; give its gossip address as --seed", param_hint="--here"
+            )
+        seeds = (gossip,)
+    config = temporary_node_config(None, seeds, key_file)
+    if not config.seeds:
+        keys = {name: os.environ[name] for vendor in VENDORS.values() if (name := vendor.key_variable(os.environ))}
+        packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
+    stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
+
+    async def execute() -> tuple[dict[str, object], Path, dict[str, Path], MeshError | None]:
+        async with run_temporary_node(config) as temporary:
+            with _stop_on_ctrl_c(stop):
+                job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream), stop)
+                folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
+                result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
+                return result, folder, await download(job, folder), error
+
+    configure_logs(config.log_level)
+    result, folder, saved, error = run(execute())
+    outcome = {"status": "done", "reason": ""} if error is None else {"status": "failed", "reason": str(error)}
+    if is_interrupted := error is not None and stop.is_set():
+        outcome["status"] = "cancelled"
+    advice = f"keep its responses with `meshnode submit --here --reuse {result['run']} …`"
+    finish_job(result | outcome, folder, saved, advice, as_json=as_json, code=130 if is_interrupted else None)
+
+
+@contextmanager
+def _stop_on_ctrl_c(stop: asyncio.Event) -> Iterator[None]:
+    """Make the first SIGINT set an event. A second one raises KeyboardInterrupt as usual."""
+    loop = asyncio.get_running_loop()
+
+    def interrupt() -> None:
+        loop.remove_signal_handler(signal.SIGINT)
+        stop.set()
+        print_status("stopping the job and saving its files; press Ctrl-C again to quit without them")
+
+    loop.add_signal_handler(signal.SIGINT, interrupt)
+    try:
+        yield
+    finally:
+        loop.remove_signal_handler(signal.SIGINT)

@@ -1,0 +1,176 @@
+"""Prints a job's log and result, and saves its files."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TextIO
+from urllib.parse import quote
+
+import click
+
+from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table, result_stream
+from meshnode.cli.connection.http_client import NodeTarget, get, get_chunks
+from meshnode.cli.connection.reconnection import pause_before_retry
+from meshnode.core.text.money import dollars
+from meshnode.core.text.terminal_escaping import visible
+from meshnode.errors import InvalidInput, MeshError
+
+POLL_S = 0.1
+STATUS_S = 1.0
+_ACTIVE = ("queued", "running")
+#: Line control, colours and the cursor movements of progress bars. A terminal gets no other control sequence.
+_HARMLESS = re.compile(r"([\n\r\t]|\x1b\[[\d;]*[mAK])")
+
+
+def write_output(text: str, stream: TextIO) -> None:
+    """Write a piece of a job's output."""
+    if stream.isatty():
+        text = "".join(piece if at % 2 else visible(piece) for at, piece in enumerate(_HARMLESS.split(text)))
+    stream.write(text)
+    stream.flush()
+
+
+def follow_log(run: str, node: NodeTarget, *, follow: bool, stream: TextIO | None = None) -> None:
+    """Print a job's log. follow: continue while the job is active, and report why it waits."""
+    piece, reasons = get(node, f"/jobs/{quote(run, safe='', errors='replace')}/log"), _WaitReasons(node)
+    while True:
+        write_output(piece["text"], stream or result_stream())
+        if piece["next"] >= piece["size"] or not piece["text"]:
+            if not (follow and piece["active"]):
+                return
+            reasons.report(piece["run"])
+            time.sleep(POLL_S)
+        piece = _get_with_retries(node, f"/jobs/{piece['run']}/log?offset={piece['next']}")
+
+
+def print_local_log(run: str) -> None:
+    """Print the log of a job in this machine's run store. Raises InvalidInput if it has no such job."""
+    import asyncio
+
+    from meshnode.detached.local_store import LocalStore
+    from meshnode.jobs import api
+
+    async def print_log(store: LocalStore) -> None:
+        try:
+            if not await store.may_have_copies():
+                raise InvalidInput("this machine has stored no job")
+            async for text in api.follow_log(await api.find_in_store(store, run)):
+                write_output(text, result_stream())
+        finally:
+            await store.close()
+
+    asyncio.run(print_log(LocalStore()))
+
+
+def wait_for_job(
+    status: Mapping[str, Any], node: NodeTarget, out: Path | None, *, as_json: bool, shows_log: bool = False
+) -> None:
+    """Wait until a job is inactive, save its files, print its result, and exit with its command's code."""
+    import msgspec
+
+    from meshnode.jobs.files import save_files
+    from meshnode.jobs.reader import ResultFile
+
+    run, reasons = status["run"], _WaitReasons(node)
+    if shows_log:
+        follow_log(run, node, follow=True, stream=sys.stderr if as_json else None)
+    while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
+        reasons.show(status)
+        time.sleep(2 * POLL_S)
+    result, saved = _get_with_retries(node, f"/jobs/{run}"), None
+    if out is not None:
+        files = msgspec.convert(result["files"], list[ResultFile])
+        saved = save_files(files, get_chunks(node, f"/jobs/{run}/files"), out, run)
+    if status["status"] == "failed" and not shows_log and not as_json:
+        tail = get(node, f"/jobs/{run}/log?offset=-4000")["text"]
+        write_output("".join(tail.splitlines(keepends=True)[-20:]), sys.stderr)
+    advice = {
+        "failed": f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`",
+        "paused": f"continue with `meshnode runs resume {run}`, and --budget-usd for a new total",
+    }.get(status["status"], "")
+    outcome = {"status": status["status"], "reason": status["reason"], "spent_usd": status["spent_usd"]}
+    finish_job(result | outcome, out, saved, advice, as_json=as_json)
+
+
+def finish_job(
+    result: dict[str, Any],
+    out: Path | None,
+    saved: Mapping[str, Path] | None,
+    advice: str,
+    *,
+    as_json: bool,
+    code: int | None = None,
+) -> None:
+    """Print a job's result, and exit with `code`, or else its command's code, or 1 if the command did not end."""
+    for path, target in (saved or {}).items():
+        if out is not None and target != out / path:
+            print_status(f"{out / path} exists with other content, so the job's file is {target}")
+    if as_json:
+        files = [one | ({"saved": str(saved[one["path"]])} if saved else {}) for one in result["files"]]
+        print_json(result | {"files": files})
+    else:
+        _print_result(result, saved)
+    if result["status"] != "done":
+        reason = f": {result['reason']}" if result["reason"] else ""
+        print_status(f"error: job {result['run']} {result['status']}{reason}{'; ' if advice else ''}{advice}")
+        click.get_current_context().exit(code or (result["status"] == "failed" and result["exit_code"]) or 1)
+
+
+def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -> None:
+    replay = result["replay"]
+    pairs = {
+        "run": result["run"],
+        "status": result["status"],
+        "exit code": result["exit_code"],
+        "host": result["host"] or None,
+        "time": f"{result['seconds']:.1f} s" + (f" in {result['attempts']} attempts" if result["attempts"] > 1 else ""),
+        "responses": f"{replay['requested']:,} new, {replay['replayed']:,} of {replay['recorded']:,} replayed"
+        if replay["recorded"]
+        else f"{replay['requested']:,}",
+        "spent": None if result["spent_usd"] is None else dollars(result["spent_usd"]),
+    }
+    print_pairs({name: value for name, value in pairs.items() if value is not None})
+    if result["files"]:
+        rows = [(saved[one["path"]] if saved else one["path"], f"{one['size']:,}") for one in result["files"]]
+        print_table(("file", "#bytes"), rows[:20])
+        if len(rows) > 20:
+            print_status(f"and {len(rows) - 20:,} more files; --json lists all")
+        if saved is None:
+            print_status(f"save them with `meshnode runs wait {result['run']} --out DIR`")
+
+
+class _WaitReasons:
+    """Prints each new reason for which a job waits."""
+
+    def __init__(self, node: NodeTarget) -> None:
+        self._node = node
+        self._last = ""
+        self._checked_at = time.monotonic()
+
+    def report(self, run: str) -> None:
+        """Check the job's status, at most once in `STATUS_S`."""
+        if time.monotonic() - self._checked_at > STATUS_S:
+            self.show(_get_with_retries(self._node, f"/detached-runs/{run}"))
+            self._checked_at = time.monotonic()
+
+    def show(self, status: Mapping[str, Any]) -> None:
+        """Print the reason in a status, unless it is the last one printed."""
+        if status["reason"] and status["reason"] != self._last:
+            print_status(f"{status['status']}: {status['reason']}")
+        self._last = status["reason"]
+
+
+def _get_with_retries(node: NodeTarget, path: str) -> Any:
+    """Send a GET, and repeat it while the node or the job's copies are briefly unavailable."""
+    began_at = time.monotonic()
+    while True:
+        try:
+            return get(node, path)
+        except InvalidInput:
+            raise
+        except MeshError as error:
+            pause_before_retry(error, began_at)

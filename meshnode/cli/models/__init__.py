@@ -1,0 +1,1 @@
+"""The `models`, `ask`, `spend` and `lm` commands."""

@@ -1,0 +1,118 @@
+"""The `models limit` and `spend` commands: mesh-wide rate limits, budgets and costs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from meshnode.cli.common.options import json_option, node_option, unix_time_of
+from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.connection.http_client import NodeTarget, get, post
+from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.core.text.money import amount, dollars
+
+
+@click.command()
+@click.argument("model", required=False)
+@click.option("--user", metavar="NAME", help="Limit a user instead of a model.")
+@click.option("--program", metavar="NAME", help="Limit a program.")
+@click.option("--run", metavar="ID", help="Limit an evaluation or a session.")
+@click.option("--requests-per-minute", "requests", type=int, metavar="N", help="The maximum requests in any minute.")
+@click.option(
+    "--tokens-per-minute", "tokens", type=int, metavar="N", help="The maximum input and output tokens in any minute."
+)
+@click.option("--parallel", type=int, metavar="N", help="The maximum concurrent requests.")
+@click.option("--budget", metavar="USD[/day|/month]", help="The budget in dollars: 2.50, 50/day, 1000/month.")
+@click.option("--end", is_flag=True, help="Remove this limit, restoring the configured one.")
+@node_option
+@json_option
+def limit(node: str | None, as_json: bool, **given: Any) -> None:
+    """Set a mesh-wide rate limit or budget.
+
+    Without arguments, list the limits.
+    """
+    request = {name: value for name, value in given.items() if value}
+    # Pass zeros on, so that the node rejects them with an explanation.
+    request |= {name: value for name, value in given.items() if value == 0 and value is not False}
+    if request:
+        rules = post(node, "/models/limits", request)
+        if warning := rules.pop("warning", None):
+            print_status(f"warning: {warning}")
+        if as_json:
+            print_json(rules)
+        else:
+            summary = _format_limits(rules)
+            print_status(
+                f"from now on: {summary or 'no limit'}{', as it is configured' if summary and given['end'] else ''}"
+            )
+        if given["model"] and not given["end"]:
+            offered = {one["model"] for one in get(node, "/models")}
+            if given["model"] not in offered:
+                available = ", ".join(sorted(offered)) or "none"
+                print_status(f"no node offers a model {given['model']!r} at present; available: {available}")
+        return
+    found = get(node, "/models/limits")
+    if as_json:
+        print_json(found)
+        return
+    if not found["limits"]:
+        print_status("no limits are set; set one: meshnode models limit NAME --requests-per-minute 500 --budget 50/day")
+        return
+    rows = [
+        (one["for"], one["name"], _format_limits(one), dollars(one["spent_usd"]) if "spent_usd" in one else None)
+        for one in found["limits"]
+    ]
+    print_table(("for", "name", "limit", "#spent"), rows)
+    for what, count in found["waiting"].items():
+        print_status(f"{count} call{'s' if count > 1 else ''} waiting for {what}")
+
+
+@click.command()
+@click.option(
+    "--by", type=click.Choice(["model", "program", "run", "node", "user"]), default="model", show_default=True
+)
+@click.option("--since", metavar="WHEN", help="Count from a date (2026-12-01), or over a recent period: 12h, 7d.")
+@node_option
+@seed_options
+@json_option
+def spend(node: NodeTarget, as_json: bool, by: str, since: str | None) -> None:
+    """Show spending on the mesh's models."""
+    found = get(node, f"/models/spent?by={by}&since={_since(since)}")
+    if as_json:
+        print_json(found)
+    elif found:
+        columns = (by, "#USD", "#calls", "#tokens in", "#tokens out")
+        print_table(columns, [_row(by, one) for one in found])
+        if unpriced := sum(one["unpriced_calls"] for one in found):
+            print_status(f"{unpriced} calls used models without a known price: set price_input and price_output")
+        if unconfirmed := sum(one.get("unconfirmed_usd", 0.0) for one in found):
+            print_status(
+                f"a further {dollars(unconfirmed)} is unconfirmed: it was reserved for calls whose usage never "
+                "arrived, and counts against budgets"
+            )
+    else:
+        print_status("no model was called in that period")
+
+
+def _row(by: str, one: dict[str, Any]) -> tuple[object, ...]:
+    money = None if one["unpriced_calls"] == one["calls"] and not one["usd"] else amount(one["usd"])
+    return one[by] or "-", money, one["calls"], one["prompt_tokens"], one["completion_tokens"]
+
+
+def _format_limits(rules: dict[str, Any]) -> str:
+    budget = rules["budget_usd"]
+    parts = [
+        ("{:,} requests a minute", rules["requests_per_minute"]),
+        ("{:,} tokens a minute", rules["tokens_per_minute"]),
+        ("{:,} concurrent calls", rules["parallel"]),
+        ("{}", None if budget is None else dollars(budget)),
+    ]
+    summary = ", ".join(form.format(value) for form, value in parts if value is not None)
+    if "endpoint" in rules:
+        return f"{summary}, learned from endpoint {rules['endpoint']}"
+    return summary + (f" a {rules['budget_per']}" if rules["budget_per"] in ("day", "month") else "")
+
+
+def _since(text: str | None) -> float:
+    return 0.0 if text is None else unix_time_of(text, "--since")

@@ -1,0 +1,195 @@
+"""The `members`, `status`, `health`, `programs` and `tools` commands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.connection.http_client import NodeTarget, get
+from meshnode.cli.connection.temporary_node import seed_options
+
+
+@click.command()
+@click.option("--releases", is_flag=True, help="Show each node's release and the version of its app.")
+@node_option
+@seed_options
+@json_option
+def members(releases: bool, node: NodeTarget, as_json: bool) -> None:
+    """List the nodes of the mesh, as one node sees them."""
+    found = get(node, "/members?releases" if releases else "/members")
+    if as_json:
+        print_json(found)
+        return
+    all_members, found = found, [one for one in found if not is_past_client(one)]
+    if past := len(all_members) - len(found):
+        print_status(f"omitted {past} departed client{'s' if past > 1 else ''}; --json lists all members")
+    if releases:
+        rows = ((one["name"], one["state"], one["release"], one["format"], one["app"]) for one in found)
+        print_table(("name", "state", "release", "#format", "app"), rows)
+        return
+    names = {one["node_id"]: one["name"] for one in all_members}
+    columns = ("name", "state", "address", "#round trip", "#busy", "role", "tags", "node id")
+    print_table(
+        columns,
+        (
+            (
+                one["name"],
+                one["state"],
+                f"via {names.get(one['relay'], 'no relay')}" if one.get("outbound_only") else one["address"],
+                _milliseconds(one.get("round_trip_s")),
+                load(one),
+                one["role"],
+                _tags(one["tags"]),
+                one["node_id"][:12],
+            )
+            for one in found
+        ),
+        spare=("node id", "role", "#round trip"),
+    )
+
+
+@click.command()
+@node_option
+@json_option
+def status(node: str | None, as_json: bool) -> None:
+    """Show a node's status: mesh, leader, voters, log, channels."""
+    found = get(node, "/status")
+    if as_json:
+        print_json(found)
+        return
+    names = {one["node_id"]: one["name"] for one in (*get(node, "/members"), *found.get("votes", ()))}
+    print_pairs(
+        {name: _named(name, value, names) for name, value in found.items() if name not in ("channels", "votes")}
+    )
+    if votes := found.get("votes"):
+        print_table(
+            ("node", "votes", "reason"),
+            ((one["name"], "yes" if one["votes"] else "no", one["reason"]) for one in votes),
+        )
+    channels = found.get("channels") or {}
+    counted = ("sent", "received", "in_flight", "queued", "dropped", "links")
+    print_table(
+        ("channel", *(f"#{name.replace('_', ' ')}" for name in counted)),
+        ((name, *(_total(counts.get(column)) for column in counted)) for name, counts in channels.items()),
+    )
+
+
+@click.command()
+@node_option
+@json_option
+def health(node: str | None, as_json: bool) -> None:
+    """Show the health of a node's components.
+
+    Exit 1 if any is unhealthy.
+    """
+    found = get(node, "/health")
+    if as_json:
+        print_json(found)
+    else:
+        print_status(f"{found['status']}")
+        rows = ((name, part.get("status"), details(part)) for name, part in found["components"].items())
+        print_table(("component", "status", "details"), rows)
+    if found["status"] != "ok":
+        click.get_current_context().exit(1)
+
+
+@click.command()
+@node_option
+@json_option
+def programs(node: str | None, as_json: bool) -> None:
+    """List the programs of the mesh, and their nodes."""
+    found = get(node, "/programs")
+    if as_json:
+        print_json(found)
+    elif found:
+        print_table(("program", "nodes"), ((one["name"], ", ".join(one["nodes"]) or "none") for one in found))
+        for one in found:
+            for name, why in one.get("unable", {}).items():
+                print_status(f"{one['name']} can't be built on {name}: {why}")
+            if versions := one.get("versions"):
+                formatted = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
+                print_status(f"{one['name']} comes from {len(versions)} versions of the app: {formatted}")
+    else:
+        print_status("no node has a program; start one with: meshnode start --app MODULE:ATTR")
+
+
+@click.command()
+@node_option
+@json_option
+def tools(node: str | None, as_json: bool) -> None:
+    """List a node's tools, and their arguments."""
+    found = get(node, "/tools")
+    if as_json:
+        print_json(found)
+    elif found:
+        rows = ((one["name"], _arguments(one["parameters"]), one["description"]) for one in found)
+        print_table(("tool", "arguments", "what it does"), rows)
+    else:
+        print_status("this node has no tools; declare one with @app.tool")
+
+
+def _named(key: str, value: Any, names: dict[str, str]) -> object:
+    """Format a status value, adding names to node ids."""
+    if key == "voters_down":
+        return ", ".join(value) or "none"
+    if key not in ("leader", "voters", "learners", "outdated"):
+        return _plain(value)
+    ids = value if isinstance(value, list) else [value] if value else []
+    return ", ".join(f"{names.get(one, 'unknown')} ({one[:12]})" for one in ids) or "none"
+
+
+def _arguments(schema: dict[str, Any]) -> str:
+    """Format a tool's parameters, for example "word: string, limit: integer = 3"."""
+    needed = schema.get("required", [])
+    formatted = []
+    for name, about in schema.get("properties", {}).items():
+        kind = about.get("type") or ("one of " + "|".join(map(str, about["enum"])) if "enum" in about else "any")
+        formatted.append(f"{name}: {kind}" + ("" if name in needed else f" = {about.get('default')!r}"))
+    return ", ".join(formatted)
+
+
+def details(component: dict[str, Any]) -> str:
+    """Format a component's scalar fields. Nested and zero values appear only with --json."""
+    shown = ((key, value) for key, value in component.items() if key != "status" and not isinstance(value, dict | list))
+    return ", ".join(f"{key}={_plain(value)}" for key, value in shown if value)
+
+
+def _milliseconds(seconds: float | None) -> str:
+    return "-" if seconds is None else f"{1000 * seconds:.1f} ms"
+
+
+def is_past_client(member: dict[str, Any]) -> bool:
+    """Return whether a member is a departed client, such as a finished script or command."""
+    return member.get("role") == "client" and member["state"] in ("left", "dead")
+
+
+def load(member: dict[str, Any]) -> str:
+    """Format running tasks over capacity, as "2/8". The count is capped because it may include a queued task."""
+    if not member.get("slots") or member["state"] in ("left", "dead"):
+        return "-"
+    return f"{min(member.get('busy', 0), member['slots'])}/{member['slots']}"
+
+
+def _tags(tags: dict[str, str]) -> str:
+    return " ".join(f"{key}={value}" for key, value in sorted(tags.items()))
+
+
+def _plain(value: Any) -> object:
+    """Format a value for display, without brackets or empty items."""
+    match value:
+        case list():
+            return ", ".join(map(str, value)) or None
+        case dict():
+            shown = ((name, one) for name, one in value.items() if one and not isinstance(one, dict))
+            return ", ".join(f"{name} {_plain(one)}" for name, one in shown) or None
+        case float():
+            return f"{value:.3g}"
+    return value
+
+
+def _total(value: Any) -> object:
+    """A count, or the sum of counts by reason."""
+    return sum(value.values()) if isinstance(value, dict) else 0 if value is None else value

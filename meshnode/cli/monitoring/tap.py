@@ -1,0 +1,51 @@
+"""The `tap` command, which streams the spans and events of the whole mesh."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.output import print_json, print_line, print_waiting
+from meshnode.cli.connection.http_client import get_lines
+
+
+@click.command()
+@node_option
+@json_option
+@click.option(
+    "--filter",
+    "wanted",
+    default="",
+    metavar="WORDS",
+    help="Show only spans with all these words in name, node, trace or attributes. `error` and `slow>SECONDS` work, "
+    "too.",
+)
+@click.option("--count", type=int, metavar="N", help="Exit after N lines.")
+def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None:
+    """Stream operations from all nodes, one per line.
+
+    Prints each finished span and each mesh event. Press Ctrl-C to stop.
+    """
+    print_waiting("operations")
+    for number, line in enumerate(get_lines(node, f"/tap?filter={quote(wanted)}"), 1):
+        print_json(line, on_one_line=True) if as_json else print_line(readable(line))
+        if number == count:
+            return
+
+
+def readable(line: dict[str, Any]) -> str:
+    """Format a span or event as one line."""
+    if line["kind"] == "span":
+        when = time.strftime("%H:%M:%S", time.localtime(line["start_ns"] / 1e9))
+        more = " ".join(f"{key}={value}" for key, value in line["attributes"].items())
+        failed = f"  {line['error']}" if line["error"] else ""
+        took = f"{line['seconds'] * 1e3:10.2f} ms"
+        return f"{when}  {line['trace'][:8]}  {line['node']:<14} {took}  {line['name']}{failed}  {more}".rstrip()
+    when = time.strftime("%H:%M:%S")
+    if line["kind"] == "dropped":
+        return f"{when}  {line['count']} spans of {line['node']} were dropped: this reader is too slow; use --filter"
+    return f"{when}  {line['what']:<8}  {line['text']}"

@@ -1,0 +1,179 @@
+"""Runs the node for `meshnode start` until it is signalled or leaves the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+import structlog
+
+from channels.errors import AddressInUse
+from meshnode.cli.common.output import print_status
+from meshnode.cli.node.startup_hints import port_conflict_hint, reject_http_seeds, startup_warnings
+from meshnode.core.host import file_descriptors
+from meshnode.core.host.directory_lock import refuse_if_in_use
+from meshnode.core.host.node_registry import registered, running
+from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
+from meshnode.core.host.safe_stdout import SafeTextStream
+from meshnode.core.logs import configure_logs
+from meshnode.core.runtime.event_loop import run
+from meshnode.core.runtime.garbage_collection import tune_for_serving
+from meshnode.errors import ConfigError, MeshError
+from meshnode.node import Node
+from meshnode.node.join_progress import report_join_progress
+from meshnode.state.wal.disaster_recovery import forget
+
+if TYPE_CHECKING:
+    from meshnode import Config
+    from meshnode.core.logs import LogFormat
+
+#: How long the app's threads may keep running after the node stops.
+THREADS_S = 3.0
+#: The delay after startup before checking for a forgotten seed or a duplicate name.
+HINT_DELAY_S = 1.0
+
+
+def serve(config: Config, log_format: LogFormat) -> None:
+    """Run a node until it leaves. Raises ConfigError and the errors of `Node`."""
+    sys.stdout, sys.stderr = SafeTextStream(1), SafeTextStream(2)  # handlers print here, too
+    configure_logs(config.log_level, form=log_format)
+    file_descriptors.raise_limit()
+    run(_serve(config))
+
+
+async def _serve(config: Config) -> None:
+    if config.data_dir is not None:
+        refuse_if_in_use(config.data_dir)  # check first: the running node may own the ready file
+    if config.ready_file is not None:
+        # A stale file would signal readiness too early.
+        clear_ready_file(config.ready_file)
+    stop_requested = _stop_on_signals()
+    try:
+        reject_http_seeds(config.seeds, running())
+        former_peer: str | None = None
+        while (former_peer := await _run_node(config, former_peer, stop_requested)) is not None:
+            if config.ready_file is not None:
+                clear_ready_file(config.ready_file)
+            if config.data_dir is not None:
+                forget(config.data_dir)  # moves the unused state aside
+    except ConfigError as error:
+        # The arguments were valid but a resource, such as a port, is unavailable: not a usage error.
+        is_taken = isinstance(error.__context__, AddressInUse)
+        raise MeshError(f"{error}{port_conflict_hint(running()) if is_taken else ''}") from None
+
+
+async def _run_node(config: Config, former_peer: str | None, stop_requested: asyncio.Event) -> str | None:
+    """Run one node. Return a former peer's address if another node should replace it and join that peer."""
+    node, rejoining = Node(config), asyncio.Event()
+    node.former_mesh.seed, node.former_mesh.restart = former_peer, rejoining.set
+    try:
+        starting = asyncio.ensure_future(node.start())
+        progress = asyncio.ensure_future(report_join_progress(config))
+        await _first_of(starting, stop_requested.wait())
+        progress.cancel()
+        if starting.done():
+            await starting
+            # By then, nodes started together have discovered each other.
+            hint_timer = asyncio.get_running_loop().call_later(HINT_DELAY_S, _log_startup_hints, node)
+            try:
+                await _run(node, stop_requested, rejoining)
+            finally:
+                hint_timer.cancel()
+        else:
+            starting.cancel()
+            await asyncio.wait([starting])
+    finally:
+        await node.stop()
+        is_final = stop_requested.is_set() or not rejoining.is_set() or sys.exc_info()[0] is not None
+        if is_final:
+            _schedule_forced_exit()
+    return None if is_final else node.former_mesh.seed
+
+
+def _schedule_forced_exit() -> None:
+    """Force an exit after a grace period, because Python would wait forever for the app's threads."""
+    code = 0 if sys.exc_info()[0] is None else 1
+
+    def end() -> None:
+        time.sleep(THREADS_S)
+        ours = (threading.main_thread(), threading.current_thread())
+        names = [thread.name for thread in threading.enumerate() if thread not in ours and not thread.daemon]
+        structlog.get_logger("meshnode.start").warning(
+            "exiting while app threads are still running", threads=", ".join(names)
+        )
+        os._exit(code)
+
+    threading.Thread(target=end, name="end", daemon=True).start()
+
+
+async def _run(node: Node, *stops: asyncio.Event) -> None:
+    with registered(node.ready, node.token, node.model_key, node.shared_key.file if node.shared_key else None):
+        if node.config.ready_file is not None:
+            write_ready_file(node.config.ready_file, node.ready)
+        _greet(node)
+        _reload_on_hangup(node)
+        tune_for_serving()
+        await _first_of(*(stop.wait() for stop in stops), node.wait_left(), file_descriptors.watch())
+        await node.drain()
+
+
+async def _first_of(*work: Any) -> None:
+    """Wait for the first awaitable and propagate its error. Cancel the others, except those passed in as tasks."""
+    tasks = [asyncio.ensure_future(one) for one in work]
+    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task, given in zip(tasks, work, strict=True):
+        if task is not given:
+            task.cancel()
+    for task in done:
+        task.result()
+
+
+def _stop_on_signals() -> asyncio.Event:
+    """Return an event set by SIGTERM or SIGINT. A second SIGINT exits immediately."""
+    stop_requested = asyncio.Event()
+
+    def interrupt() -> None:
+        if stop_requested.is_set():
+            os._exit(130)
+        stop_requested.set()
+
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGTERM, stop_requested.set)
+    loop.add_signal_handler(signal.SIGINT, interrupt)
+    return stop_requested
+
+
+def _reload_on_hangup(node: Node) -> None:
+    """Reload the mesh key file on SIGHUP. An invalid file changes nothing."""
+
+    def reload() -> None:
+        try:
+            node.reload_keys()
+        except MeshError as error:
+            structlog.get_logger("meshnode.start").error("mesh keys not reloaded", error=str(error))
+
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
+
+
+def _greet(node: Node) -> None:
+    if not sys.stderr.isatty():
+        return  # the JSON log has the same information
+    ready = node.ready
+    key = f" --mesh-key {node.config.key_file}" if node.config.key_file else ""
+    print_status(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}{key}")
+    if ready["http"]:
+        scheme = "https" if node.config.tls_cert_file else "http"
+        print_status(f"Dashboard: {scheme}://{ready['http']}/. Ctrl-C stops the node.")
+
+
+def _log_startup_hints(node: Node) -> None:
+    log = structlog.get_logger("meshnode.start")
+    for hint in startup_warnings(node.mesh.me, node.mesh_id, node.members(), running()):
+        log.warning(hint)
+    if node.config.key_file is not None and node.config.bind == "127.0.0.1":
+        log.info("only nodes of this machine can join; for others start it with --bind 0.0.0.0")

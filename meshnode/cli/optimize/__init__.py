@@ -1,0 +1,1 @@
+"""The `optimize`, `demos` and `promote` commands."""

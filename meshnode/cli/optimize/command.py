@@ -1,0 +1,263 @@
+"""The `optimize` command, which searches for a program's best instructions, demos and variables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.dataset_options import columns_option, data_argument, metric_option
+from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.options import budget_option, json_option, node_option, pairs_of, runs_option
+from meshnode.cli.common.output import reserve_stdout
+from meshnode.cli.connection.temporary_node import temporary_node_options
+from meshnode.cli.optimize.costs import estimate
+from meshnode.cli.optimize.report import report
+from meshnode.cli.optimize.view import live_view
+from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
+from meshnode.errors import ConfigError, MeshError
+from meshnode.recovery import Reason
+
+if TYPE_CHECKING:
+    from meshnode.core.config.node import Config
+    from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+
+Show = Callable[["OptimisationProgress"], None]
+Examples = Iterable[Mapping[str, Any]]
+
+
+@click.command()
+@click.argument("program")
+@data_argument
+@metric_option
+@columns_option
+@click.option(
+    "--strategy",
+    metavar="S",
+    default="random",
+    help="random, bootstrap, beam, genetic, gepa, or one that you have installed.",
+)
+@click.option(
+    "--reflection-model", metavar="NAME", help="The mesh model that writes instructions for gepa [the program's]."
+)
+@click.option("--option", "options", metavar="K=V", multiple=True, help="An option for the strategy.")
+@click.option(
+    "--max-trials",
+    "--budget",
+    "budget",
+    metavar="N",
+    type=click.IntRange(1),
+    default=20,
+    help="How many candidates to try [20].",
+)
+@budget_option(description="Stop with the best state so far once the whole run has spent this much on models.")
+@click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from DATA.")
+@click.option(
+    "--test", metavar="FILE", help="Report the result's score on these examples, which the search never sees."
+)
+@click.option(
+    "--test-share",
+    metavar="F",
+    type=click.FloatRange(0, 0.5, max_open=True),
+    help="Without --test, set this share of DATA aside instead; 0 for none [0.25].",
+)
+@click.option(
+    "--race/--no-race", default=None, help="Drop candidates that trail (the default), or score each on every example."
+)
+@click.option(
+    "--demos",
+    "max_demos",
+    metavar="N",
+    type=click.IntRange(0),
+    default=8,
+    help="The maximum demos per candidate [8].",
+)
+@click.option("--instructions", metavar="FILE", type=FILE, help="A file with instructions to try, one per line.")
+@click.option(
+    "--vary",
+    metavar="VAR[=A,B,…]",
+    multiple=True,
+    help="Vary this variable over its allowed range or the listed values. Use a JSON list if a value contains a comma.",
+)
+@click.option(
+    "--model",
+    "models",
+    metavar="NAME",
+    multiple=True,
+    help="Run on this mesh model. Repeat it to choose among several.",
+)
+@click.option("--target", metavar="S", type=float, help="Find the cheapest state that scores at least S, such as 85.")
+@click.option("--dry-run", is_flag=True, help="Check the options and estimate calls and dollars, without running.")
+@click.option("--base", metavar="STATE.json", type=FILE, help="A file with the state to start from [the promoted one].")
+@click.option(
+    "--parallel",
+    metavar="N",
+    type=click.IntRange(1),
+    help="How many candidates to evaluate concurrently [4, or enough to keep all workers busy].",
+)
+@click.option("--rate", metavar="R", type=float, help="The maximum program runs per second, across all candidates.")
+@click.option(
+    "--random-seed", "random_seed", metavar="N", type=int, default=0, help="The seed of all random choices [0]."
+)
+@click.option(
+    "--checkpoint-every",
+    metavar="N",
+    type=click.IntRange(1),
+    default=5,
+    help="Save a checkpoint every N candidates [5].",
+)
+@click.option("--pin-variables", is_flag=True, help="Keep the shared variables as they are at the start.")
+@click.option("--resume", "run", metavar="RUN", help="Resume a run, skipping completed work.")
+@click.option("--out", metavar="STATE.json", type=FILE, help="Write the best state to this file.")
+@detach_options
+@temporary_node_options("optimise")
+@runs_option
+@node_option
+@json_option
+def optimize(
+    program: str,
+    data: tuple[str, ...],
+    metric: str,
+    columns: tuple[str, ...],
+    train: str | None,
+    test: str | None,
+    test_share: float | None,
+    race: bool | None,
+    options: tuple[str, ...],
+    reflection_model: str | None,
+    instructions: Path | None,
+    vary: tuple[str, ...],
+    models: tuple[str, ...],
+    target: float | None,
+    dry_run: bool,
+    base: Path | None,
+    random_seed: int,
+    out: Path | None,
+    detach: bool,
+    name: str | None,
+    notify: str | None,
+    app: str | None,
+    seed: tuple[str, ...],
+    key_file: Path | None,
+    url: str | None,
+    node: str | None,
+    as_json: bool,
+    **settings: Any,
+) -> None:
+    """Find the state with which a program scores best.
+
+    The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
+    """
+    from meshnode.cli.common.dataset_options import precheck_files
+    from meshnode.cli.common.file_options import config_files, read_object
+    from meshnode.cli.common.output_files import check_outputs
+    from meshnode.cli.connection.temporary_node import temporary_node_config
+    from meshnode.cli.evaluate.command import warn_of_budget_gaps
+    from meshnode.core.text.parse_values import json_or_text
+    from meshnode.evaluation.store import default_url
+
+    if node is not None and (app or seed):
+        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
+    check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url}, notify)
+    found = precheck_files(data, columns, metric)
+    training = precheck_files([train], columns, metric) if train is not None else None
+    testing = precheck_files([test], columns, metric) if test is not None else None
+    # Nodes of earlier releases reject unknown options.
+    newer: dict[str, Any] = {
+        "test": None if testing is None else list(testing.examples),
+        "test_share": test_share,
+        "race": race,
+    }
+    newer |= {"models": list(models) or None, "target": target, "reflection_model": reflection_model}
+    settings |= {name: value for name, value in newer.items() if value is not None}
+    settings |= {
+        "metric": metric,
+        "train": training.examples if training is not None else None,
+        "options": {name: json_or_text(value) for name, value in pairs_of(options, "--option", "width=4").items()},
+        "instructions": _lines(instructions) if instructions is not None else (),
+        "base": read_object(base, "--base", ConfigError) if base is not None else None,
+        "seed": random_seed,
+        "variables": dict(map(_variable, vary)),
+    }
+    if dry_run:
+        if settings["run"] is not None:
+            raise click.BadParameter("estimates a whole run; leave out --resume", param_hint="--dry-run")
+        config = _config(app, seed, key_file, node)
+        reserve_stdout()
+        with found.in_use():
+            estimate(program, found.examples, settings, config, as_json=as_json)
+        return
+    if detach:
+        client = temporary_node_config(app, seed, key_file) if app or seed else None
+        if client is None and settings.get("budget_usd") is not None:
+            warn_of_budget_gaps(program, node)
+        settings["train"] = list(training.examples) if training else None
+        given = {"metric": metric, "name": name, "optimize": settings}
+        reserve_stdout()
+        with found.in_use():
+            submit_detached(program, found.examples, [given], notify=notify, node=node, config=client, as_json=as_json)
+        return
+    settings |= {"runs": url or default_url(), "name": name}
+    config = _config(app, seed, key_file, node)
+    inputs = [*found.paths, *(path for one in (training, testing) if one for path in one.paths)]
+    check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])
+    reserve_stdout()
+    with found.in_use(), live_view(program) as show:
+        result = _work(program, found.examples, settings, config, show)
+    report(result.to_json(), out, as_json=as_json)
+    if all(trial.failed == trial.examples for trial in result.trials):
+        raise MeshError(f"no example succeeded with any candidate: {result.trials[0].error}")
+
+
+def _work(
+    program: str,
+    examples: Examples,
+    settings: dict[str, Any],
+    config: Config,
+    show: Show,
+) -> OptimisationResult:
+    from meshnode.cli.connection.temporary_node import run_temporary_node
+    from meshnode.cli.runs.resume_hint import with_resume_hint
+    from meshnode.core.logs import configure_logs
+    from meshnode.core.runtime.event_loop import run
+
+    configure_logs(config.log_level)
+    run_ids: list[str] = []
+
+    async def work() -> OptimisationResult:
+        async with run_temporary_node(config) as node:
+            return await node.optimize(program, examples, on_progress=show, on_run=run_ids.append, **settings)
+
+    with with_resume_hint(lambda: run_ids[0] if run_ids else None):
+        return run(work())
+
+
+def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
+    """Configure a temporary node: standalone with an app, or a client of the seeds' or a local node's mesh."""
+    from meshnode.cli.connection.temporary_node import gossip_of, temporary_node_config
+
+    if not app and not seeds:
+        try:
+            seeds = (gossip_of(node),)
+        except MeshError as error:
+            if error.reason == Reason.NO_LOCAL_NODE:
+                raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
+            raise
+    return temporary_node_config(app, seeds, key_file)
+
+
+def _variable(text: str) -> tuple[str, str | None]:
+    """Split `--vary` into a name and its unparsed values. None means all allowed values."""
+    name, equals, values = text.partition("=")
+    return name.strip(), values if equals else None
+
+
+def _lines(path: Path) -> list[str]:
+    from meshnode.core.text.text_files import read_text
+
+    found = [line.strip() for line in read_text(path, called="--instructions").splitlines() if line.strip()]
+    if not found:
+        raise click.BadParameter(f"{path} has no non-empty lines", param_hint="--instructions")
+    return found

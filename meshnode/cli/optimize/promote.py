@@ -1,0 +1,102 @@
+"""The `promote` command: make a state the default of a program, roll it back, or list the changes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import click
+
+from meshnode.cli.common.options import json_option, node_option, runs_option
+from meshnode.cli.common.output import print_json, print_line, print_status, print_table
+from meshnode.cli.connection.http_client import get, post, program_path
+from meshnode.errors import InvalidInput
+
+BUILD_S = 600.0  # a node builds the program before it responds
+
+
+@click.command()
+@click.argument("program")
+@click.argument("source", metavar="[RUN|FILE]", required=False)
+@click.option("--rollback", is_flag=True, help="Return to the version before the current one.")
+@click.option("--history", is_flag=True, help="List promotions and rollbacks, newest first.")
+@runs_option
+@node_option
+@json_option
+def promote(
+    program: str, source: str | None, rollback: bool, history: bool, url: str | None, node: str | None, as_json: bool
+) -> None:
+    """Make a state a program's default on every node.
+
+    RUN is the id or name of an optimisation or evaluation, or last. FILE is the output of `optimize`, `demos select` or
+    DSPy's `save`. A state that the program cannot load is rejected.
+    """
+    if (source is not None) + rollback + history != 1:
+        raise click.UsageError("give one of: a run or file to promote, --rollback, --history")
+    if history:
+        _print_history(get(node, program_path(program)), as_json=as_json)
+        return
+    if source is None:
+        change = post(node, f"{program_path(program)}/rollback")
+    else:
+        body = _from_file(source) if _is_file(source) else _from_run(program, source, url, node)
+        change = post(node, f"{program_path(program)}/promote", body, timeout_s=BUILD_S)
+    if as_json:
+        print_json(change)
+    else:
+        print_line(f"{program} runs version {change['version']}: {_source_of(change)}")
+
+
+def _is_file(source: str) -> bool:
+    return os.path.isfile(source) or "/" in source or source.endswith((".json", ".pkl"))
+
+
+def _from_file(source: str) -> dict[str, Any]:
+    from meshnode.cli.common.file_options import read_object
+
+    path = Path(source).expanduser()
+    if path.suffix == ".pkl" or path.is_dir():
+        raise InvalidInput(f"{source}: pickled programs are never loaded; save the state with save('state.json')")
+    return {"state": read_object(path, "the state file", InvalidInput), "source": path.name}
+
+
+def _from_run(program: str, run: str, url: str | None, node: str | None) -> dict[str, Any]:
+    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.runs import load
+
+    with load(run, runs=url, node=node if url is None else None) as stored:
+        if stored.run.kind == "dspy":
+            raise InvalidInput(f"run {stored.run_id} stores DSPy calls but no state; promote a file from DSPy's save()")
+        if stored.is_job:
+            raise InvalidInput(
+                f"run {stored.run_id} is a job; get its files with `meshnode runs wait {stored.run_id} --out DIR`, "
+                "and promote the state that it saved"
+            )
+        if stored.program != program:
+            raise InvalidInput(f"run {stored.run_id} is of program {stored.program!r}, not {program!r}")
+        state, status = stored.state, run_status(stored.run)
+        if state is None and stored.run.kind != "evaluation":
+            raise InvalidInput(f"run {stored.run_id} ({status}) has no best state yet; let it finish, or resume it")
+        if status != "done":
+            print_status(f"warning: run {stored.run_id} is not complete ({status})")
+        if model := stored.settings.get("model"):
+            print_status(f"warning: the run used --model {model}, which is not part of a state and is not promoted")
+        return {"state": state or {}, "source": f"run {stored.run_id}"}
+
+
+def _print_history(found: dict[str, Any], *, as_json: bool) -> None:
+    if as_json:
+        print_json(found)
+    elif not found["history"]:
+        print_status(f"{found['program']} was never promoted; it runs as its app builds it")
+    else:
+        rows = (
+            (one["at"], one["action"], one["version"], one["digest"], _source_of(one), one["by"])
+            for one in found["history"]
+        )
+        print_table(("at", "action", "#version", "digest", "source", "by"), rows)
+
+
+def _source_of(change: dict[str, Any]) -> str:
+    return (change["source"] or "unnamed") if change["version"] else "as its app builds it"

@@ -1,0 +1,113 @@
+"""Prints an optimisation's result and trials."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status, print_table
+from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
+
+ROWS = 20  # rows in the trial table
+NO_GAIN = "none; no candidate beat the base"
+
+
+def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
+    """Write the best state to `out`, and print the result."""
+    from meshnode.cli.runs.rows import format_spend, print_program_warnings
+    from meshnode.evaluation.conditions import measurement_warnings
+
+    write_state(result["state"], out)
+    if result.get("complete") is False:
+        hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
+        print_status(
+            f"the budget was used up after {len(result['trials'])} trials, and the best of them is kept; {hint}"
+        )
+    for warning in measurement_warnings(result):
+        print_status(f"warning: {warning}")
+    print_program_warnings(result)
+    if as_json:
+        print_json(result)
+        return
+    print_trials(result["trials"])
+    print_trade_offs(result)
+    dropped = sum("dropped" in one for one in result["trials"])
+    print_pairs(
+        {
+            **held_out_pairs(result.get("held_out"), result["best"]),
+            "score": f"{result['score']:.2f} (trial {result['best']}; base {result['base_score']:.2f})",
+            **({"model": result["state"]["mesh_model"]} if "mesh_model" in result["state"] else {}),
+            **target_pairs(result),
+            "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
+            "scored on": f"{result['examples']} examples",
+            "demos from": f"{result['train']} examples",
+            "program runs": result["evaluated"],
+            **failure_pairs(result),
+            "time": f"{result['seconds']:.2f} s",
+            **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
+            "run": result["run"],
+            **({"state": out} if out is not None else {}),
+        }
+    )
+
+
+def held_out_pairs(held_out: dict[str, Any] | None, best: int) -> dict[str, object]:
+    """Return the held-out score and the improvement over the base, for `print_pairs`."""
+    from meshnode.cli.runs.rows import format_interval
+
+    if held_out is None:
+        return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
+    details = [f"95 % interval {format_interval(held_out)}"] if held_out["interval"] else []
+    details.append(f"{held_out['examples']} test examples")
+    details += [f"{held_out['failed']} failed"] if held_out["failed"] else []
+    low, high = held_out["difference_interval"]
+    verdict = "established" if held_out["established"] else "worse than the base" if high < 0 else "not established"
+    difference = f"{held_out['difference']:+.2f} over the base's {held_out['base_score']:.2f}"
+    return {
+        "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
+        "improvement": f"{difference} (95 % interval {low:+.2f} to {high:+.2f}); {verdict}" if best else NO_GAIN,
+    }
+
+
+def write_state(state: dict[str, Any], out: Path | None) -> None:
+    """Write a program's state to a file, if one is given."""
+    from meshnode.cli.common.output_files import write_result
+
+    if out is not None:
+        write_result(out, json.dumps(state, ensure_ascii=False, indent=2) + "\n")
+
+
+def print_trials(trials: list[dict[str, Any]]) -> None:
+    """Print the best trials as a table, best first, and the dropped ones last."""
+    scored = [one for one in trials if "collected" not in one]
+    has_models = any("model" in one for one in scored)
+    scored.sort(key=lambda one: ("dropped" in one, -one.get("examples", 0), -one["score"], one["number"]))
+    rows = (
+        (
+            one["number"],
+            f"{one['score']:.2f}",
+            f"{one['examples']}, dropped" if "dropped" in one else one.get("examples"),
+            one["failed"] or "",
+            one["demos"],
+            *([one.get("model")] * has_models),
+            " ".join(f"{name}={_short(str(value))}" for name, value in one.get("variables", {}).items()),
+            _short(one.get("instructions", "")),
+            one.get("error") or _origin(one),
+        )
+        for one in scored[:ROWS]
+    )
+    parts = ("#demos", *["model"] * has_models, "variables", "instructions")
+    print_table(("#trial", "#score", "examples", "#failed", *parts, "from"), rows)
+
+
+def _short(value: object, width: int = 30) -> str:
+    """Put a value on one line. Instructions may be a mapping by predictor."""
+    text = "; ".join(map(str, value.values())) if isinstance(value, dict) else str(value)
+    line = " ".join(text.split())
+    return line if len(line) <= width else line[: width - 1] + "…"
+
+
+def _origin(trial: dict[str, Any]) -> str:
+    parents = ", ".join(map(str, trial["parents"]))
+    return f"{trial['note']} {parents}".strip() if parents else str(trial["note"])

@@ -1,0 +1,1 @@
+"""The `runs` commands, and the options that detach and resume a run."""

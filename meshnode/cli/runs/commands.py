@@ -1,0 +1,376 @@
+"""The `runs` commands: list, show, compare, export and prune stored runs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.options import json_option, runs_option
+from meshnode.cli.common.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
+from meshnode.cli.connection.http_client import NodeTarget
+from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.cli.optimize.report import held_out_pairs, print_trials
+from meshnode.cli.runs import control as run_control
+from meshnode.cli.runs.rescore import rescore
+from meshnode.core.text.money import amount
+from meshnode.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from meshnode.evaluation.score_history import ScoreHistory
+    from meshnode.evaluation.store.runs import Run, Runs
+    from meshnode.runs import KeptRun
+    from meshnode.usage import Use
+
+PROMPTS = 10  # the best prompts listed for a job or a DSPy session
+POINTS = 200  # points plotted for a long evaluation
+
+node_option = click.option(
+    "--node", metavar="NAME|HOST:HTTPPORT", help="Read the runs of the whole mesh through this node."
+)
+
+
+@click.group()
+def runs() -> None:
+    """Inspect stored evaluations and optimisations."""
+
+
+for _command in (*run_control.COMMANDS, rescore):
+    runs.add_command(_command)
+
+
+@runs.command("list")
+@click.option("--limit", metavar="N", type=click.IntRange(1), default=20, help="How many runs to list [20].")
+@runs_option
+@node_option
+@seed_options
+@json_option
+def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
+    """List runs, the newest first."""
+    from meshnode.evaluation.store.run_liveness import resume_hint, run_status
+    from meshnode.runs import newest, title_of
+
+    found = newest(limit, runs=url, node=node)
+    if as_json:
+        print_json([_plain(run) for run in found])
+    elif found:
+        columns = ("run", "kind", "program", "state", "#score", "began")
+        labels = [name for name in ("name", "model") if any(name in run.settings for run in found)]
+        rows = (
+            (run.run_id, run.kind, title_of(run), run_status(run), _score(run), _when(run.created)) for run in found
+        )
+        print_table(
+            (*columns, *labels), ((*row, *map(run.settings.get, labels)) for row, run in zip(rows, found, strict=True))
+        )
+        if (interrupted := next(filter(resume_hint, found), None)) is not None:
+            print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
+    elif node is not None:
+        print_status("this mesh has no stored runs")
+    else:
+        from meshnode.core.text.redaction import hide_in_text
+        from meshnode.evaluation.store import default_url
+
+        location = hide_in_text(url or default_url())
+        print_status(f"no runs are stored in {location}; --node NAME and `meshnode page` show the runs of a mesh")
+
+
+@runs.command()
+@click.argument("run", metavar="[RUN]", default="last")
+@click.option("--rows", is_flag=True, help="Show each row's input, expected output and actual output.")
+@click.option("--failed", is_flag=True, help="Show only the rows that failed, each with its error.")
+@click.option("--worst", metavar="N", type=click.IntRange(1), help="Show the N rows with the lowest scores.")
+@runs_option
+@node_option
+@seed_options
+@json_option
+def show(
+    run: str, rows: bool, failed: bool, worst: int | None, url: str | None, node: NodeTarget, as_json: bool
+) -> None:
+    """Show one run: settings, trials, and the score over time.
+
+    RUN is an id, a name, or `last` (the default) for the newest run.
+    """
+    import msgspec
+
+    from meshnode.evaluation.store.run_liveness import resume_hint
+    from meshnode.runs import load
+
+    with load(run, runs=url, node=node) as stored:
+        if rows or failed or worst is not None:
+            from meshnode.cli.runs.rows import print_requests, print_rows
+
+            none = "no row failed" if failed else "no rows are stored"
+            selected = stored.rows(failed=failed, worst=worst)
+            if stored.is_job and not as_json:
+                print_requests(selected, none)
+                return
+            print_rows(
+                selected,
+                as_json=as_json,
+                predicted=() if as_json else stored.predicted(),
+                none=none,
+                scored=stored.is_scored,
+            )
+            return
+        found = stored.run
+        trials, conditions, observed = _trials(stored), stored.conditions, stored.score_history()
+        models = [_usage_summary(use) for use in stored.models()]
+        if as_json:
+            history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in stored.history()]
+            details = {"trials": trials, "models": models, "conditions": conditions, "history": history}
+            print_json({**_plain(found), **details, "score_history": msgspec.to_builtins(observed)})
+            return
+        curve, unit = _curve(stored)
+    _print(found, trials, models, curve, unit, conditions)
+    _print_score_history(observed, found.created)
+    if (how := resume_hint(found)) is not None:
+        print_status(f"to resume this run, {how}")
+
+
+@runs.command()
+@click.argument("before")
+@click.argument("after")
+@click.option(
+    "--rows", "most", metavar="N", type=click.IntRange(0), default=10, help="How many changed rows to show [10]."
+)
+@runs_option
+@node_option
+@seed_options
+@json_option
+def diff(before: str, after: str, most: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
+    """Compare two runs.
+
+    Shows the score difference, whether it is statistically significant, and the rows that changed.
+    """
+    from meshnode.cli.runs.rows import print_comparison
+    from meshnode.runs import load
+
+    with load(before, runs=url, node=node) as first, load(after, runs=url, node=node) as second:
+        if as_json:
+            import msgspec
+
+            print_json({**msgspec.to_builtins(first.compare(second)), "diff": first.diff(second)})
+        else:
+            print_comparison(first, second, most)
+
+
+@runs.command()
+@click.argument("run", metavar="[RUN]", default="last")
+@click.option("--out", metavar="FILE", type=FILE, required=True, help="A .csv, .jsonl or .parquet file.")
+@runs_option
+@node_option
+@seed_options
+@json_option
+def export(run: str, out: Path, url: str | None, node: NodeTarget, as_json: bool) -> None:
+    """Write a run's inputs, outputs and scores to a file, in input order.
+
+    An optimisation exports the rows of its best trial.
+    """
+    from meshnode.cli.common.output_files import check_outputs
+    from meshnode.cli.common.table_output import TableOutput, table_format
+    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.runs import load
+
+    table_format(out)
+    check_outputs({"--out": out})
+    with load(run, runs=url, node=node) as stored, closing(TableOutput(out, scored=stored.is_scored)) as table:
+        status = run_status(stored.run)
+        for row in stored.rows():
+            table.add(row)
+        if not table.count:
+            raise InvalidInput(f"run {stored.run_id} ({status}) has no rows to export")
+        table.commit()
+    if status != "done":
+        print_status(f"warning: run {stored.run_id} is not complete ({status}), so rows may be missing")
+    if as_json:
+        print_json({"run": stored.run_id, "rows": table.count, "complete": status == "done"})
+    else:
+        print_status(f"wrote {table.count:,} rows of run {stored.run_id} to {out}")
+
+
+@runs.command()
+@click.option("--older-than", metavar="DAYS", type=click.FloatRange(0), help="Delete runs older than this.")
+@click.option("--max-size", metavar="SIZE", help="Delete the oldest runs until the rest fit: 500MB, 2GiB.")
+@click.option("--dry-run", is_flag=True, help="Only list the runs that would be deleted.")
+@runs_option
+@json_option
+def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: str | None, as_json: bool) -> None:
+    """Delete old runs with all their rows."""
+    from pydantic import ByteSize, TypeAdapter, ValidationError
+
+    from meshnode.evaluation.store.pruning import prune as forget
+
+    if older_than is None and max_size is None:
+        raise click.UsageError("specify which runs to delete: --older-than DAYS, --max-size SIZE, or both")
+    try:
+        most = None if max_size is None else TypeAdapter(ByteSize).validate_python(max_size)
+    except ValidationError:
+        raise click.BadParameter(f"{max_size!r} is not a size; write 500MB or 2GiB", param_hint="--max-size") from None
+    age_s = None if older_than is None else older_than * 24 * 3600
+    with _store(url) as store:
+        deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run)
+        if deleted and not dry_run:
+            store.shrink()
+    if as_json:
+        print_json([{**_plain(run), "bytes": size} for run, size in deleted])
+        return
+    if deleted:
+        rows = ((run.run_id, run.program, _when(run.created), f"{size / 1e6:.1f}") for run, size in deleted)
+        print_table(("run", "program", "began", "#MB"), rows)
+    print_status(
+        f"{'would delete' if dry_run else 'deleted'} {len(deleted)} runs, "
+        f"{sum(size for _, size in deleted) / 1e6:.1f} MB"
+    )
+
+
+def _usage_summary(use: Use) -> dict[str, Any]:
+    from meshnode.models.limits.prices import cost_of
+
+    return {
+        "model": use.model,
+        "calls": use.answered + use.failed,
+        "failed": use.failed,
+        "prompt_tokens": use.prompt_tokens,
+        "completion_tokens": use.completion_tokens,
+        "usd": cost_of(use),
+    }
+
+
+def _print(
+    run: Run,
+    trials: list[dict[str, Any]],
+    models: list[dict[str, Any]],
+    curve: list[tuple[float, float]],
+    unit: str,
+    conditions: dict[str, Any] | None = None,
+) -> None:
+    from meshnode.cli.common.plot import plot
+    from meshnode.cli.runs.rows import format_spend, score_pairs
+    from meshnode.evaluation.conditions import labelled, mixed
+    from meshnode.evaluation.pinning import PINNED
+    from meshnode.evaluation.store.pruning import AUTOSAVED
+    from meshnode.evaluation.store.run_liveness import MESH_STATUS, run_status
+    from meshnode.evaluation.store.runs import MESH
+    from meshnode.runs import title_of
+
+    hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
+    summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
+    shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list | None)}
+    if "score" in summary:
+        shown |= {name: value for name, value in score_pairs(summary).items() if name != "score"}
+    if examples := shown.pop("score_examples", None):
+        shown["score"] = f"{summary['score']:.2f}, the best on {examples:,} examples"
+    if latency := summary.get("latency_s"):
+        shown["latency"] = f"median {latency['median']:g} s, p95 {latency['p95']:g} s"
+    settings = {
+        "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
+        for name, value in run.settings.items()
+        if name not in (AUTOSAVED, MESH, PINNED) and value not in (None, {}, []) and not isinstance(value, list)
+    }
+    print_pairs(
+        {
+            "run": run.run_id,
+            "kind": run.kind,
+            "program": title_of(run),
+            "state": run_status(run),
+            "began": _when(run.created),
+            **settings,
+            **({"pinned": "variables"} if PINNED in run.settings else {}),
+            **{label: brief(text) for label, text in labelled(conditions or {}).items()},
+            **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
+            **(held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}),
+            **shown,
+            **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
+        }
+    )
+    if models:
+        rows = (
+            (
+                one["model"],
+                None if one["usd"] is None else amount(one["usd"]),
+                one["calls"],
+                one["failed"] or None,
+                one["prompt_tokens"],
+                one["completion_tokens"],
+            )
+            for one in models
+        )
+        print_table(("model", "#USD", "#calls", "#failed", "#tokens in", "#tokens out"), rows)
+    if trials:
+        print_trials(trials)
+    if len({score for _, score in curve}) > 1:  # a constant score is not worth plotting
+        print_text("\nscore" + (" of each trial, and the best so far" if trials else " so far, by example"))
+        print_text("\n".join(plot(curve, unit=unit)))
+
+
+def _print_score_history(history: ScoreHistory, began: float) -> None:
+    """Print the best prompts of a job or a DSPy session, and the scores of its largest evaluations."""
+    from meshnode.cli.common.plot import plot
+    from meshnode.evaluation.table_export import line_of
+
+    if (best := history.best) is None:
+        return
+    prompts: dict[str, tuple[object, ...]] = {}
+    for one in sorted(history.evaluations, key=lambda one: (-one.examples, -one.score)):
+        instructions = line_of(history.prompts[one.prompt] or None, CELL)
+        prompts.setdefault(one.prompt, (f"{one.score:.2f}", one.examples, one.demos, instructions))
+    print_text(f"\n{len(history.evaluations):,} evaluations of {len(prompts):,} prompts; --json has them in full")
+    print_table(("#score", "#examples", "#demos", "instructions"), list(prompts.values())[:PROMPTS])
+    curve = [(round(one.at - began, 1), one.score) for one in history.evaluations if one.examples == best.examples]
+    if len({score for _, score in curve}) > 1:
+        print_text(f"\nscore of each evaluation on {best.examples:,} examples, and the best so far")
+        print_text("\n".join(plot(curve, unit=" s")))
+
+
+def _trials(stored: KeptRun) -> list[dict[str, Any]]:
+    from meshnode.optimisation.results import summary
+
+    return [summary(trial) for trial in stored.trials()]
+
+
+def _curve(stored: KeptRun) -> tuple[list[tuple[float, float]], str]:
+    """Return an optimisation's scores over time, or an evaluation's running mean over examples."""
+    from meshnode.optimisation.history import KIND
+
+    if stored.run.kind == KIND:
+        return [(round(p.at - stored.run.created, 1), p.value) for p in stored.history() if p.name == "score"], " s"
+    scores = stored.scores() if stored.is_scored else []
+    totals, step = enumerate(accumulate(row.score for row in scores), 1), max(1, len(scores) // POINTS)
+    return [(count, 100 * total / count) for count, total in totals if count % step == 0 or count == len(scores)], ""
+
+
+@contextmanager
+def _store(url: str | None) -> Iterator[Runs]:
+    from meshnode.evaluation.store import default_url, open_runs
+
+    store = open_runs(url or default_url())
+    try:
+        yield store
+    finally:
+        store.close()
+
+
+def _plain(run: Run) -> dict[str, Any]:
+    import msgspec
+
+    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.runs import title_of
+
+    return {**msgspec.to_builtins(run), "program": title_of(run), "standing": run_status(run)}
+
+
+def _score(run: Run) -> str:
+    from meshnode.evaluation.options import NO_METRIC
+
+    score = (run.summary or {}).get("score")
+    return "" if score is None or run.settings.get("metric") == NO_METRIC else f"{score:.2f}"
+
+
+def _when(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))

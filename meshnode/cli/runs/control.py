@@ -1,0 +1,286 @@
+"""runs status, wait, cancel, pause, resume and delete: the commands for detached runs."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.options import budget_option, json_option, node_option
+from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.connection.http_client import NodeTarget, get, get_lines, post
+from meshnode.cli.connection.reconnection import RETRY_S, pause_before_retry
+from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.cli.jobs.output import wait_for_job
+from meshnode.cli.optimize.view import live_view, print_view
+from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
+from meshnode.errors import InvalidInput, MeshError, error_of
+
+
+@click.command()
+@click.argument("run", required=False)
+@node_option
+@seed_options
+@json_option
+def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
+    """Show the progress of one detached run, or of all."""
+    if run is not None and (attached := attached_run(run, node)) is not None:
+        _print_attached(_attached_status(attached, node), as_json=as_json)
+    elif run is not None:
+        found = get(node, _path(run))
+        print_run_status(found, as_json=as_json)
+        if not as_json and (found["progress"] or {}).get("trials"):
+            print_view(found["program"], found["progress"])
+    elif as_json:
+        print_json(get(node, "/detached-runs"))
+    else:
+        columns = (
+            "run",
+            "name",
+            "program",
+            "status",
+            "#done",
+            "#total",
+            "#score",
+            "#failed",
+            "spent",
+            "owner",
+            "reason",
+        )
+        runs = (
+            one | {"score": format_score(one), "spent": format_run_spend(one)} for one in get(node, "/detached-runs")
+        )
+        print_table(columns, ([one.get(key.lstrip("#")) for key in columns] for one in runs))
+
+
+@click.command()
+@click.argument("run")
+@click.option(
+    "--out",
+    metavar="PATH",
+    type=FILE,
+    help="Write an optimisation's best state to this file, or a job's files into this folder.",
+)
+@click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
+@click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
+@node_option
+@seed_options
+@json_option
+def wait(
+    run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: NodeTarget, as_json: bool
+) -> None:
+    """Wait for a detached run and print its result.
+
+    Exits with 1 if the run is paused, cancelled or failed; for a job, with its command's code.
+    Ctrl-C ends only the wait.
+    """
+    from meshnode.cli.common.output_files import check_outputs
+    from meshnode.cli.evaluate import command as evaluate
+    from meshnode.cli.evaluate import map_run
+    from meshnode.cli.evaluate.rows import EvalRowWriter
+    from meshnode.cli.optimize import report as optimize_report
+    from meshnode.cli.runs.rows import print_warnings
+    from meshnode.evaluation.options import NO_METRIC
+
+    if out is None and junit is None and (attached := attached_run(run, node)) is not None:
+        _wait_for_attached(attached, node, fail_under, as_json=as_json)
+        return
+    found = get(node, _detached_path(run, node))
+    if found["kind"] == "job":
+        if junit is not None or fail_under is not None:
+            raise click.BadParameter("does not apply to a job", param_hint="--junit" if junit else "--fail-under")
+        wait_for_job(found, node, out, as_json=as_json)
+        return
+    is_evaluation = found["kind"] == "evaluation"
+    if (out if is_evaluation else junit) is not None:
+        problem = f"does not apply to an {found['kind']}; `meshnode runs export` writes the rows"
+        raise click.BadParameter(problem, param_hint="--out" if is_evaluation else "--junit")
+    check_outputs({"--out": out, "--junit": junit}, [])
+    with EvalRowWriter(None, junit=junit, all_of_them=as_json) as rows:
+        result = _follow(found, node, rows.take, partial(_report_unfinished, out=out, as_json=as_json))
+        try:
+            rows.commit()
+        finally:  # a report that cannot be written must not lose the result
+            if found["metric"] == NO_METRIC:
+                map_run.report(result, None, as_json=as_json, quiet=False)
+            elif is_evaluation:
+                evaluate.print_result(result, rows, as_json=as_json)
+                print_warnings(result)
+            else:
+                optimize_report.report(result, out, as_json=as_json)
+    evaluate.exit_by_score([result], fail_under)
+
+
+@click.command()
+@click.argument("run")
+@node_option
+@seed_options
+@json_option
+def cancel(run: str, node: NodeTarget, as_json: bool) -> None:
+    """End a detached run, keeping its finished rows."""
+    print_run_status(post(node, f"{_detached_path(run, node)}/cancel"), as_json=as_json)
+
+
+@click.command()
+@click.argument("run")
+@node_option
+@seed_options
+@json_option
+def pause(run: str, node: NodeTarget, as_json: bool) -> None:
+    """Stop a detached run until it is resumed."""
+    print_run_status(post(node, f"{_detached_path(run, node)}/pause"), as_json=as_json)
+
+
+@click.command()
+@click.argument("run")
+@budget_option("--budget", "budget", description="A new budget, including what is spent.")
+@click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
+@node_option
+@seed_options
+@json_option
+def resume(run: str, budget: float | None, retry_failed: bool, node: NodeTarget, as_json: bool) -> None:
+    """Continue a paused or failed detached run."""
+    body = {"budget": budget, "retry_failed": retry_failed}
+    print_run_status(post(node, f"{_detached_path(run, node)}/resume", body), as_json=as_json)
+
+
+@click.command()
+@click.argument("run")
+@node_option
+@seed_options
+@json_option
+def delete(run: str, node: NodeTarget, as_json: bool) -> None:
+    """Delete all copies of a detached run."""
+    deleted = post(node, f"{_detached_path(run, node)}/delete")
+    if as_json:
+        print_json(deleted)
+    else:
+        print_status(f"deleted run {deleted['run']}")
+
+
+COMMANDS = (status, wait, cancel, pause, resume, delete)
+
+
+def attached_run(run: str, node: NodeTarget) -> str | None:
+    """Return the id of the attached run that a name or "last" means, or None if it means no such run.
+
+    The routes of detached runs know only those, and would take an older run in its place.
+    """
+    if not run or "/" in run:
+        return None
+    try:
+        found = get(node, f"/data/runs/{quote(run, errors='replace')}/resolve")
+    except MeshError:  # an earlier release, or a problem that the next request reports
+        return None
+    return None if found["detached"] or found["run"] == run else str(found["run"])
+
+
+def _detached_path(run: str, node: NodeTarget) -> str:
+    if (attached := attached_run(run, node)) is not None:
+        raise InvalidInput(
+            f"{run!r} means run {attached}, which is not detached; give an id that `meshnode runs status` lists"
+        )
+    return _path(run)
+
+
+def _attached_status(run_id: str, node: NodeTarget) -> dict[str, Any]:
+    import msgspec
+
+    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.evaluation.store.runs import NAME, Run
+
+    run = msgspec.convert(get(node, f"/data/runs/{run_id}/records"), Run)
+    figures = {key: (run.summary or {}).get(key) for key in ("score", "examples", "failed")}
+    shown = {"run": run.run_id, "name": run.settings.get(NAME, ""), "status": run_status(run)}
+    return {**shown, **figures, "kind": run.kind, "program": run.program, "detached": False}
+
+
+def _print_attached(status: dict[str, Any], *, as_json: bool) -> None:
+    if as_json:
+        print_json(status)
+    else:
+        score = None if status["score"] is None else f"{status['score']:.2f}"
+        shown = {key: status[key] for key in ("run", "name", "status")} | {"score": score}
+        print_pairs({key: value for key, value in shown.items() if value})
+        print_status(f"this run is not detached; `meshnode runs show {status['run']}` has its details")
+
+
+def _wait_for_attached(run_id: str, node: NodeTarget, fail_under: float | None, *, as_json: bool) -> None:
+    from meshnode.cli.evaluate.command import EXIT_FAILED, exit_by_score
+
+    while (status := _attached_status(run_id, node))["status"] == "running":
+        time.sleep(RETRY_S)
+    _print_attached(status, as_json=as_json)
+    if status["status"] != "done":
+        click.get_current_context().exit(EXIT_FAILED)
+    exit_by_score([status | {"score": status["score"] or 0.0, "failed": status["failed"] or 0}], fail_under)
+
+
+def _path(run: str) -> str:
+    if not run or "/" in run:
+        raise click.BadParameter("give a run's id or name, or last", param_hint="RUN")
+    return f"/detached-runs/{quote(run, errors='replace')}"
+
+
+def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
+    """Print how far a paused, cancelled or failed run got, and write an optimisation's best state."""
+    from meshnode.cli.optimize.report import write_state
+
+    if best is not None:
+        write_state(best["state"], out)
+    if as_json:
+        print_json(status | (best or {}))
+        return
+    print_run_status(status, as_json=False)
+    if best is not None:
+        trial = f"trial {best['best']}, score {best['score']:.2f} (base {best['base_score']:.2f})"
+        print_pairs({"best state": f"{trial}, " + ("write it with --out STATE.json" if out is None else f"in {out}")})
+
+
+def _follow(
+    run: dict[str, Any],
+    node: NodeTarget,
+    take: Callable[[dict[str, Any]], None],
+    unfinished: Callable[[dict[str, Any], dict[str, Any] | None], None],
+) -> dict[str, Any]:
+    """Pass each row to `take` once and return the result, reconnecting if the node goes away.
+
+    unfinished: gets the last status and the best state of a run that is not done, before its error is raised.
+    """
+    from meshnode.cli.evaluate.execution import progress_bar
+
+    last_contact_at, last_index = time.monotonic(), -1
+    failure: dict[str, str] | None = None
+    best: dict[str, Any] | None = None
+    with (progress_bar if run["kind"] == "evaluation" else live_view)(run["program"]) as show:
+        while failure is None:
+            lines, is_connected = get_lines(node, f"{_path(run['run'])}/result"), False
+            while failure is None:
+                try:
+                    line = next(lines)
+                except (MeshError, StopIteration, json.JSONDecodeError) as error:
+                    if is_connected:
+                        print_status("lost the connection to the node; reconnecting")
+                    pause_before_retry(error, last_contact_at)
+                    break
+                last_contact_at, is_connected, failure = time.monotonic(), True, line.get("error")
+                if "result" in line:
+                    return dict(line["result"])
+                best = line.get("best", best)
+                if now := line.get("status"):
+                    run, is_waiting = now, now["status"] in ("queued", "running") or now.get("is_stopping")
+                    counts = {"done": now["done"], "total": now["total"], "waiting": is_waiting and now["reason"]}
+                    show({"failed": 0, "rate": 0.0, "score": 0.0, **(now["progress"] or {}), **counts})
+                elif "row" in line and line["row"]["index"] > last_index:
+                    last_index = line["row"]["index"]
+                    take(line["row"])
+    if run["status"] not in ("queued", "running", "done"):
+        unfinished(run, best)
+    raise error_of(failure["code"], failure["message"])

@@ -1,0 +1,79 @@
+"""runs rescore: score a stored run's predictions again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import click
+
+from meshnode.cli.common.dataset_options import metrics_option
+from meshnode.cli.common.options import budget_option, json_option, node_option, runs_option
+from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
+from meshnode.cli.connection.http_client import NodeTarget
+from meshnode.cli.connection.temporary_node import seed_options
+
+
+@click.command()
+@click.argument("run")
+@metrics_option
+@click.option("--name", metavar="NAME", help="A name for the new run, to use instead of its id.")
+@budget_option("budget", description="The spending limit for metrics that call a model.")
+@click.option("--app", metavar="MODULE:ATTR", help="Score in this process with this app. No node is needed.")
+@runs_option
+@node_option
+@seed_options
+@json_option
+def rescore(
+    run: str,
+    metrics: tuple[str, ...],
+    name: str | None,
+    budget: float | None,
+    url: str | None,
+    app: str | None,
+    node: NodeTarget,
+    as_json: bool,
+) -> None:
+    """Score a run's stored predictions with other metrics.
+
+    The program is not called, and the result is a new run. Built-in metrics need no node. An app's metrics run on the
+    mesh, or here with --app.
+    """
+    import msgspec
+
+    from meshnode.cli.connection.temporary_node import temporary_node_config
+    from meshnode.cli.evaluate.command import exit_by_score
+    from meshnode.cli.evaluate.execution import run_evaluation
+    from meshnode.cli.runs.rows import format_failed, format_spend, print_warnings, score_pairs
+    from meshnode.evaluation.metrics import is_built_in
+    from meshnode.evaluation.rescoring import score_here
+    from meshnode.evaluation.results import Row, Spent, row_from_json
+    from meshnode.runs import load
+
+    config = temporary_node_config(app, (), None) if app else None
+    options = {"metric": list(metrics), "predictions": True, "budget": budget}
+
+    def score_in_workers(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
+        def take(fields: dict[str, Any]) -> None:
+            on_row(row_from_json(fields))
+
+        scored = run_evaluation(stored.program, inputs, options, take, node=node, config=config, keep=False)
+        spent: Spent | None = msgspec.convert(scored.get("spent"), Spent | None)
+        return spent
+
+    reserve_stdout()
+    with load(run, runs=url, node=node if url is None else None) as stored:
+        score = score_here(metrics) if config is None and all(map(is_built_in, metrics)) else score_in_workers
+        result = stored.rescore_with(score, metrics, name=name).summary()
+    if as_json:
+        print_json({**result, "rescored_from": stored.run_id})
+    else:
+        spent = {"spent": format_spend(result["spent"])} if "spent" in result else {}
+        counts = {"examples": result["examples"], "failed": format_failed(result)}
+        print_pairs({**score_pairs(result), **counts, **spent, "run": result["run"]})
+    print_warnings(result)
+    if result["failed"]:
+        print_status(
+            f"{result['failed']} rows failed; for the errors, run `meshnode runs show {result['run']} --failed`"
+        )
+    exit_by_score([result], None)

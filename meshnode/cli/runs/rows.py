@@ -1,0 +1,204 @@
+"""Prints run rows and run comparisons."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
+from meshnode.core.logs import is_new_warning
+from meshnode.core.text.money import dollars
+from meshnode.evaluation.conditions import measurement_warnings
+from meshnode.evaluation.table_export import error_line, line_of, plain
+
+if TYPE_CHECKING:
+    from meshnode.evaluation.comparison import Comparison
+    from meshnode.evaluation.results import Row
+    from meshnode.runs import KeptRun
+
+RETRY_HINT = "run them again with --resume RUN --retry-failed"
+
+
+def print_rows(
+    rows: Iterable[Row],
+    *,
+    as_json: bool,
+    predicted: Collection[str] = (),
+    none: str = "there are no rows",
+    scored: bool = True,
+) -> None:
+    """Print rows as a table, or stream them as one JSON array.
+
+    predicted: see `split`. none: the message for an empty result. scored: whether the rows have scores.
+    """
+    from meshnode.core.text.json_text import to_json
+    from meshnode.evaluation.stored_row import ANSWER, split
+
+    if as_json:
+        print_json_list(to_json(_row_json(row)).decode() for row in rows)
+        return
+    table: list[tuple[object, ...]] = []
+    for row in rows:
+        inputs, wanted, came = split(row.example, row.prediction, predicted or (ANSWER,))
+        output = error_line(row) or line_of(came, CELL)
+        score = f"{row.score:g}" if scored else None
+        notes = line_of(" ".join(filter(None, ("[truncated]" * row.truncated, row.feedback))), CELL)
+        table.append((row.index, score, line_of(inputs, CELL), line_of(wanted, CELL), output, notes, row.node))
+    if not table:
+        print_status(none)
+        return
+    columns = ("#row", "#score", "input", "wanted", "output", "feedback", "node")
+    # Streamed rows do not name their node.
+    shown = [at for at, name in enumerate(columns) if name not in ("feedback", "node") or any(row[at] for row in table)]
+    print_table([columns[at] for at in shown], ([row[at] for at in shown] for row in table))
+
+
+def print_requests(rows: Iterable[Row], none: str) -> None:
+    """Print a job's rows as a table. none: the message for an empty result."""
+    from meshnode.evaluation.request_rows import split_request
+
+    table = []
+    for row in rows:
+        request, model, response = (line_of(part, CELL) for part in split_request(row))
+        table.append((row.index, model, request, error_line(row) or response))
+    if table:
+        print_table(("#row", "model", "last message", "response"), table)
+    else:
+        print_status(none)
+
+
+def _row_json(row: Row) -> dict[str, Any]:
+    optional = ("scores", "feedback", "failed_metrics", "truncated")
+    fields = {name: value for name, value in plain(row).items() if value or name not in optional}
+    del fields["uses"], fields["facts"]  # "account" has the usage, and the run has the conditions
+    return {**fields, "error": fields["error"] and fields["error"][:3]}  # released as [type, message, traceback]
+
+
+def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
+    """Print the score difference, its significance, the most changed rows and the program diff."""
+    unscored = next((run for run in (before, after) if not run.is_scored), None)
+    if unscored and not (before.is_job or after.is_job):  # `compare` rejects a job
+        is_dspy = unscored.run.kind == "dspy"
+        why = "is a named DSPy run, whose calls have no scores" if is_dspy else "ran without a metric"
+        difference = f"unknown: {unscored.run_id} {why}"
+        print_pairs({"before": before.run_id, "after": after.run_id, "difference": difference})
+        return
+    found = before.compare(after)
+    apart = {f"{what}s": f"{first}, then {second}" for what, (first, second) in found.apart.items()}
+    apart |= {what: f"{brief(first)}, then {brief(second)}" for what, (first, second) in found.conditions.items()}
+    for which, changes in zip(("before", "after"), found.mixed, strict=True):
+        if changes:
+            apart[f"{which} is mixed"] = "; ".join(changes)
+    first_score, second_score = (found.before, found.after) if found.pairs else (before.score, after.score)
+    scores = {"before": f"{first_score:.2f}  {before.run_id}", "after": f"{second_score:.2f}  {after.run_id}"}
+    if "metric" in found.apart or not found.pairs:
+        print_pairs({**scores, **apart, "difference": verdict(found)})
+        return
+    print_pairs(
+        {
+            **scores,
+            **apart,
+            "difference": f"{found.difference:+.2f}  (95 % interval {found.low:+.2f} to {found.high:+.2f})",
+            "which is": verdict(found),
+            **({} if found.p_value is None else {"exact test": f"p = {found.p_value:.2g}"}),
+            "examples": f"{found.pairs}, {found.better} better, {found.worse} worse",
+        }
+    )
+    if unpaired := found.only_first + found.only_second:
+        print_line(f"{unpaired} examples are in one of the runs only and were left out")
+    if found.duplicates:
+        print_line(f"{found.duplicates} rows repeat an earlier example, and add no evidence")
+    if found.infrastructure_failed:
+        print_line(
+            f"{found.infrastructure_failed} examples had infrastructure failures and were left out; {RETRY_HINT}"
+        )
+    if shown := found.changed[:most]:
+        old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
+        new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown])}
+        print_table(
+            ("#row", "#before", "#after", "input", "before", "after"),
+            (
+                (
+                    pair.first,
+                    f"{pair.before:g}",
+                    f"{pair.after:g}",
+                    line_of(old[pair.first].example, CELL),
+                    output_cell(old[pair.first]),
+                    output_cell(new[pair.second]),
+                )
+                for pair in shown
+            ),
+        )
+    if lines := before.diff(after):
+        for line in ("program differences:", *lines[2:]):
+            print_line(line)
+
+
+def verdict(found: Comparison) -> str:
+    """Summarize a comparison in words."""
+    if found.apart.get("metric"):
+        what = "program and metric differ" if "program" in found.apart else "the metric differs"
+        return f"unknown: {what}, so the scores can't be compared"
+    if not found.pairs and found.infrastructure_failed:
+        return f"unknown: all common examples had infrastructure failures; {RETRY_HINT}"
+    if not found.pairs:
+        return "unknown: the two have no example in common, so the scores can't be compared"
+    if not found.beyond_chance:
+        return "no more than chance on these examples"
+    return "better" if found.difference > 0 else "worse"
+
+
+def output_cell(row: Row) -> str:
+    """Return a row's output or error as a table cell."""
+    return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
+
+
+def format_failed(result: Mapping[str, Any]) -> str:
+    """Format a result's number of failed rows, listing infrastructure failures separately."""
+    count = result.get("infrastructure_failed")
+    return str(result["failed"]) + (f" ({count} infrastructure, {result['failed'] - count} program)" if count else "")
+
+
+def format_interval(result: Mapping[str, Any]) -> str | None:
+    """Format a result's confidence interval, if it has one."""
+    return "{:.2f} to {:.2f}".format(*result["interval"]) if result.get("interval") else None
+
+
+def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:
+    """Return a result's scores, interval and number of truncated rows for `print_pairs`."""
+    pairs: dict[str, object] = {
+        "score": f"{result['score']:.2f}",
+        "interval": (interval := format_interval(result)) and f"{interval} (95 %)",
+        **{f"score {name}": f"{score:.2f}" for name, score in result.get("scores", {}).items()},
+        "truncated": result.get("truncated"),
+    }
+    return {name: value for name, value in pairs.items() if value}
+
+
+def print_warnings(result: Mapping[str, Any], prefix: str = "") -> None:
+    """Print the reasons to distrust a result: outages, changed conditions, truncation and a failed save."""
+    warnings = measurement_warnings(result)
+    if count := result.get("infrastructure_failed"):
+        hint = RETRY_HINT.replace("RUN", result["run"]) if "run" in result else "try --wait-out-outages"
+        warnings.append(f"{count} rows failed because of a server or the network, not the program; {hint}")
+    for warning in filter(None, [*warnings, result.get("save_error")]):
+        print_status(f"warning: {prefix}{warning}")
+    print_program_warnings(result)
+
+
+def print_program_warnings(result: Mapping[str, Any]) -> None:
+    """Print how a program behaved differently than it would in one Python process."""
+    for warning in filter(is_new_warning, result.get("warnings", ())):  # a node in this process has logged them
+        print_status(f"warning: {warning}")
+
+
+def format_spend(spent: Mapping[str, Any]) -> str:
+    """Format `EvaluationResult.spent`."""
+    calls, tokens = spent["calls"], spent["prompt_tokens"] + spent["completion_tokens"]
+    unpriced = spent.get("unpriced_calls", 0)  # missing in older runs
+    cost = dollars(spent["usd"])
+    if unpriced:
+        cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
+    if unconfirmed := spent.get("unconfirmed_usd"):
+        cost = f"{cost} (plus {dollars(unconfirmed)} unconfirmed)"
+    return f"{cost}, {calls:,} calls, {tokens:,} tokens"

@@ -1,0 +1,1 @@
+"""The `vars` commands."""
