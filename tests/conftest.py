@@ -44,6 +44,11 @@ settings.load_profile("meshnode")
 # Ignore the developer's configuration file. Subprocesses inherit this.
 os.environ["MESHNODE_CONFIG_FILE"] = ""
 
+# Hide the developer's saved mesh. MESHNODE_MESH_DIR would do that too, but nodes of earlier releases reject it.
+_state_dir = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
+os.environ["XDG_STATE_HOME"] = _state_dir.name
+os.environ.pop("MESHNODE_MESH_DIR", None)
+
 # Put stored runs and the socket directories of killed nodes in a temporary directory that is removed at exit. pytest's
 # own temporary directories stay available for inspection.
 if "MESHNODE_RUNS" not in os.environ:

@@ -1,0 +1,122 @@
+"""The mesh that this user founded with `meshnode up` or joined with `meshnode join`.
+
+It is one owner-only directory, $MESHNODE_MESH_DIR, else $XDG_STATE_HOME/meshnode/mesh, else
+~/.local/state/meshnode/mesh:
+
+    mesh.json    the settings of this machine's node    data/    the node's data directory
+    mesh.key     the mesh key                           apps/    jobs and pushed apps
+    node.log     the node's log
+
+Commands read it at start-up, so this module imports nothing slow.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from meshnode.core.addresses import is_virtual
+from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.user_directories import state_dir
+from meshnode.errors import ConfigError
+
+DIRECTORY_VARIABLE = "MESHNODE_MESH_DIR"
+#: Settings that must be the same on every member.
+MESH_WIDE_SETTINGS = ("gossip_profile", "gossip_transport")
+_FILE = "mesh.json"
+_MAX_SEEDS = 8
+
+
+@dataclass(frozen=True)
+class SavedMesh:
+    """A saved mesh. `settings` holds the flags of its node by setting name, as JSON values.
+
+    working_directory: the node's, in which it imports its app and resolves relative paths.
+    """
+
+    directory: Path
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    working_directory: str | None = None
+
+    @property
+    def key_file(self) -> Path:
+        """The mesh key file."""
+        return self._path("key_file", "mesh.key")
+
+    @property
+    def data_dir(self) -> Path:
+        """The node's data directory."""
+        return self._path("data_dir", "data")
+
+    @property
+    def log_file(self) -> Path:
+        """The node's log."""
+        return self.directory / "node.log"
+
+    @property
+    def mesh_id(self) -> str | None:
+        """The id of the mesh, or None until the node has started once. Compare it with `LocalNode.mesh_id`."""
+        try:
+            return (self.data_dir / "mesh_id").read_text().strip() or None
+        except (OSError, ValueError):
+            return None
+
+    def client_settings(self) -> dict[str, Any]:
+        """Return the `Config` arguments with which a temporary client joins while this machine's node is stopped.
+
+        `seeds` is empty if the mesh has no other member that can be dialled.
+        """
+        seeds = dict.fromkeys([*self.settings.get("seeds", ()), *self._known_peers()])
+        shared = {name: self.settings[name] for name in MESH_WIDE_SETTINGS if name in self.settings}
+        return {"seeds": tuple(seeds)[:_MAX_SEEDS], "key_file": self.key_file, **shared}
+
+    def save(self) -> None:
+        """Write `mesh.json`, creating the directory. Raises ConfigError."""
+        content = {"settings": dict(self.settings), "working_directory": self.working_directory}
+        try:
+            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_atomic(self.directory / _FILE, f"{json.dumps(content, indent=2)}\n".encode())
+        except OSError as error:
+            raise ConfigError(
+                f"{self.directory}: {error.strerror}; set {DIRECTORY_VARIABLE} to another directory"
+            ) from None
+
+    def _path(self, setting: str, default: str) -> Path:
+        given = self.settings.get(setting)
+        return Path(self.working_directory or self.directory, given) if given else self.directory / default
+
+    def _known_peers(self) -> list[str]:
+        try:
+            peers = json.loads((self.data_dir / "peers.json").read_bytes())["peers"]
+            return [peer["address"] for peer in peers if not is_virtual(peer["address"])]
+        except (OSError, ValueError, LookupError, TypeError, AttributeError):
+            return []
+
+
+def mesh_directory() -> Path:
+    """Return the directory of the saved mesh, which may not exist. Raises ConfigError."""
+    given = os.environ.get(DIRECTORY_VARIABLE)
+    return (Path(given).expanduser() if given else state_dir() / "mesh").absolute()
+
+
+def load_saved_mesh() -> SavedMesh | None:
+    """Return the saved mesh, or None if there is none. Raises ConfigError if its file is unreadable or damaged."""
+    try:
+        path = mesh_directory() / _FILE
+    except ConfigError:  # this user has no home directory
+        return None
+    try:
+        match json.loads(path.read_bytes()):
+            case {"settings": dict(settings), "working_directory": str() | None as working_directory}:
+                return SavedMesh(path.parent, settings, working_directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise ConfigError(f"saved mesh {path}: {error.strerror}; make it readable") from None
+    except (ValueError, RecursionError):
+        pass
+    raise ConfigError(f"saved mesh {path} is damaged; remove the file and run `meshnode up` or `meshnode join` again")
