@@ -32,7 +32,7 @@ test: ruff  ## lint, types and the test suite, on 2 cores in under 8 minutes
 	@$(MAKE) --no-print-directory -j 2 mypy pytest
 
 pytest: $(READY)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not soak and not docker" --ignore tests/docker --ignore tests/acceptance --ignore tests/netns -p tests.skip_summary -rfE
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not soak and not docker" --ignore tests/docker --ignore tests/acceptance --ignore tests/netns -p tests.support.skip_summary -rfE
 
 acceptance: $(READY)  ## long scenarios with real processes
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not soak" tests/acceptance tests/netns

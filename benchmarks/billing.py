@@ -16,7 +16,7 @@ from genai_prices import extract_usage
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
 from meshnode.models.limits.prices import price_of
-from meshnode.models.token_usage import usage_in
+from meshnode.models.responses.token_usage import usage_in
 
 TOLERANCE = 0.02
 

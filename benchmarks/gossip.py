@@ -16,7 +16,7 @@ import uvloop
 
 from meshnode.cluster.membership.settings import LAN
 from tests.meshnode.cluster.membership.mesh import Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 SETTLE_S, IDLE_S = 35, 20
 

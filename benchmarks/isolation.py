@@ -106,7 +106,7 @@ def measure(rounds: int, seconds: float, delay_s: float) -> Outcomes:
 @contextmanager
 def delayed(addresses: str, delay_s: float) -> Iterator[str]:
     """Yield the addresses of a relay process that adds a round-trip time of `delay_s`."""
-    with process("tests.relay", str(delay_s / 2), addresses) as behind:
+    with process("tests.support.relay", str(delay_s / 2), addresses) as behind:
         yield behind
 
 

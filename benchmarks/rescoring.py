@@ -16,8 +16,8 @@ from pathlib import Path
 from meshnode.core.serialization import pack
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.results import Row
-from meshnode.evaluation.store import open_runs
 from meshnode.evaluation.stored_row import to_finished
+from meshnode.runs.store import open_runs
 
 APP = """
 import meshnode

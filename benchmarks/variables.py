@@ -17,7 +17,7 @@ import redis.asyncio as redis
 
 import meshnode
 from benchmarks.measure import Rate, drive, median
-from tests.redis_server import RedisServer
+from tests.support.redis_server import RedisServer
 
 COUNT = {1: 1500, 64: 15_000}
 

@@ -12,8 +12,9 @@ Each package imports only from those listed below it:
     integrations                           DSPy, Redis and OpenTelemetry
     workers                                worker processes and app deployment
     detached                               runs that outlive their client
-    optimisation                           parameter search and demo selection
-    evaluation                             datasets, scheduling, metrics and stored runs
+    optimization                           parameter search and demo selection
+    evaluation                             datasets, scheduling and metrics
+    runs                                   run stores; the readers beside them use the two packages above
     models                                 model routing, rate limits and caching
     programs                               apps, tasks and tools
     state                                  replicated state and its storage
@@ -68,8 +69,8 @@ if TYPE_CHECKING:
     from meshnode.node import Node
     from meshnode.node.blocking_client import BlockingMesh, connect
     from meshnode.node.standalone_variables import variables_at
-    from meshnode.optimisation.options import OptimizeOptions
-    from meshnode.optimisation.progress_display import show_progress
+    from meshnode.optimization.options import OptimizeOptions
+    from meshnode.optimization.progress_display import show_progress
     from meshnode.programs.app import App
     from meshnode.programs.roles import ecosystem, role
 
@@ -86,14 +87,14 @@ _DEFINED_IN = {
     "MemberChange": "meshnode.mesh",
     "Mesh": "meshnode.mesh",
     "Node": "meshnode.node",
-    "OptimizeOptions": "meshnode.optimisation.options",
+    "OptimizeOptions": "meshnode.optimization.options",
     "StandIn": "meshnode.core.user_types",
     "connect": "meshnode.node.blocking_client",
     "ecosystem": "meshnode.programs.roles",
     "read_examples": "meshnode.evaluation.datasets",
     "register": "meshnode.core.user_types",
     "role": "meshnode.programs.roles",
-    "show_progress": "meshnode.optimisation.progress_display",
+    "show_progress": "meshnode.optimization.progress_display",
     "variables_at": "meshnode.node.standalone_variables",
 }
 

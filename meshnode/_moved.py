@@ -21,11 +21,12 @@ MOVED = {
     "config": "core.config.node",
     "data_files": "evaluation.datasets",
     "declarations": "state.variable_declarations",
-    "demos": "optimisation.demos",
+    "demos": "optimization.demos",
     "door": "server.gateway",
     "door.reach": "models.gateway_address",
     "ecosystems": "workers.ecosystems",
     "ecosystems.blocking": "workers.ecosystems.blocking_api",
+    "evaluation.store": "runs.store",
     "host": "core.host",
     "host.local_nodes": "core.host.node_registry",
     "lm": "models.embedded",
@@ -37,13 +38,14 @@ MOVED = {
     "models.worker": "models.worker_client",
     "observe": "server",
     "observe.logs": "core.logs",
-    "optimisation.space": "optimisation.search_space",
-    "progress": "optimisation.progress_display",
+    "optimisation": "optimization",
+    "optimisation.space": "optimization.search_space",
+    "progress": "optimization.progress_display",
     "replication": "state.replication",
     "roles": "programs.roles",
     "sessions": "state.sessions",
     "standalone": "node.standalone_variables",
-    "storage": "evaluation.store",
+    "storage": "runs.store",
     "tools": "programs.tools",
     "values": "core.serialization",
     "variables": "state.variables",
@@ -56,10 +58,10 @@ def current_path(name: str) -> str | None:
     root, _, path = name.partition(".")
     if root != "meshnode":
         return None
-    if path in MOVED:
-        return f"meshnode.{MOVED[path]}"
-    package, _, child = path.partition(".")
-    return f"meshnode.{MOVED[package]}.{child}" if package in MOVED else None
+    package = path
+    while package and package not in MOVED:
+        package = package.rpartition(".")[0]
+    return f"meshnode.{MOVED[package]}{path.removeprefix(package)}" if package else None
 
 
 class MovedModules:

@@ -21,9 +21,9 @@ from hypothesis import HealthCheck, settings
 
 from channels.rng import chance
 from meshnode.core.logs import log_as_a_library
-from tests import private_network
-from tests.node_logs import NODE_LOGS
-from tests.redis_server import RedisServer, need_redis
+from tests.support import private_network
+from tests.support.node_logs import NODE_LOGS
+from tests.support.redis_server import RedisServer, need_redis
 
 # Tests allocate many long-lived objects, so the default threshold wastes time on collections.
 gc.set_threshold(20_000)
@@ -73,14 +73,14 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
-#: The tests that import the provider SDKs (tests/lazy.py) share a worker for the same reason.
+#: The tests that import the provider SDKs (tests/support/lazy.py) share a worker for the same reason.
 GATEWAY = "tests/meshnode/server/gateway/"
 #: Directories with few but slow tests. They start first to avoid a long tail; the rest are ordered by test count, as
 #: xdist does by default.
 LONG = (
     DSPY,
     GATEWAY,
-    "tests/meshnode/optimisation/demos/",
+    "tests/meshnode/optimization/demos/",
     "tests/compatibility/",
     "tests/netns/",
     "tests/e2e/",
@@ -98,7 +98,7 @@ def unit_of(nodeid: str) -> str:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(config: pytest.Config, specs: list[Any]) -> None:
-    """Give each worker a network of its own. Where that is impossible, only `tests.ports` separates them."""
+    """Give each worker a network of its own. Where that is impossible, only `tests.support.ports` separates them."""
     if reason := private_network.obstacle():
         config.get_terminal_writer().line(f"the workers share the ephemeral ports: {reason}", yellow=True)
         return

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.commands import ROOT
+from tests.support.commands import ROOT
 
 INSTALLER = runpy.run_path(str(ROOT / ".ci" / "install.py"))
 
@@ -42,6 +42,6 @@ def test_the_last_line_lists_every_skip(tmp_path: Path) -> None:
         "def test_weights(): pytest.skip('SmolLM2 is not here')\n"
     )
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.skip_summary"]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.skip_summary"]
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
     assert result.stdout.splitlines()[-1].startswith("Skipped 3: 2 for a real model (make llm), 1 (two lines). ")

@@ -22,15 +22,15 @@ from meshnode.core.node_identity import verify
 from meshnode.core.serialization import pack, unpack
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh
-from meshnode.optimisation.demos import Selection
-from meshnode.optimisation.demos.journal import SignedMessageLog
-from meshnode.optimisation.demos.program_runner import CandidateRunner
-from meshnode.optimisation.demos.result import selection_of
-from meshnode.optimisation.demos.round_spec import RoundSpec
-from meshnode.optimisation.demos.shared_scoring import ScoreRuns
-from meshnode.optimisation.demos.validator import Validator
-from meshnode.optimisation.demos.vote_message import VoteMessage
-from tests.meshnode.optimisation.demos.in_process import form
+from meshnode.optimization.demos import Selection
+from meshnode.optimization.demos.journal import SignedMessageLog
+from meshnode.optimization.demos.program_runner import CandidateRunner
+from meshnode.optimization.demos.result import selection_of
+from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.optimization.demos.shared_scoring import ScoreRuns
+from meshnode.optimization.demos.validator import Validator
+from meshnode.optimization.demos.vote_message import VoteMessage
+from tests.meshnode.optimization.demos.in_process import form
 
 DEADLINE_S = 3600.0  # never reached, so results do not depend on machine speed
 MakeBench = Callable[[Mesh, RoundSpec], CandidateRunner]

@@ -40,10 +40,10 @@ from consensus.selection.candidates import Candidate, set_digest
 from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal
 from examples.docstrings import Example
 from meshnode.core.node_identity import verify
-from meshnode.optimisation.demos.trace import trace_of
-from meshnode.optimisation.demos.validator import TICK_S, TIMING
-from meshnode.optimisation.demos.vote_message import VoteMessage
-from tests.meshnode.optimisation.demos.in_process import keys_of
+from meshnode.optimization.demos.trace import trace_of
+from meshnode.optimization.demos.validator import TICK_S, TIMING
+from meshnode.optimization.demos.vote_message import VoteMessage
+from tests.meshnode.optimization.demos.in_process import keys_of
 from tests.simulation.network import Clock, Faults, Network
 
 SIZES = (4, 7, 31, 100)

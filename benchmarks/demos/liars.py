@@ -14,10 +14,10 @@ import msgspec
 
 from consensus.selection.candidates import Merged
 from consensus.selection.scores import SCALE
-from meshnode.optimisation.demos.program_runner import CandidateRunner, Outcome
-from meshnode.optimisation.demos.provenance import encode_demo
-from meshnode.optimisation.demos.set_search import Run
-from meshnode.optimisation.demos.trace import LABELLED
+from meshnode.optimization.demos.program_runner import CandidateRunner, Outcome
+from meshnode.optimization.demos.provenance import encode_demo
+from meshnode.optimization.demos.set_search import Run
+from meshnode.optimization.demos.trace import LABELLED
 
 _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 

@@ -25,7 +25,7 @@ from benchmarks.demos.drive import run_round, task_of
 from benchmarks.demos.study import interval, percent, signed
 from benchmarks.demos.task import Model, embedded, split
 from examples.docstrings import Example
-from tests.meshnode.optimisation.demos.in_process import keys_of
+from tests.meshnode.optimization.demos.in_process import keys_of
 
 FILES = {"banking77": "banking77/train.csv", "clinc150": "clinc150/data_full.json"}
 TEST_EXAMPLES = 1000

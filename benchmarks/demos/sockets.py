@@ -11,7 +11,7 @@ import asyncio
 import meshnode
 from benchmarks.demos.drive import run_round, task_of
 from benchmarks.demos.task import PROGRAM, app, split, teacher
-from tests.meshnode.optimisation.demos.in_process import keys_of
+from tests.meshnode.optimization.demos.in_process import keys_of
 
 NODES = 4
 DEADLINE_S = 600.0

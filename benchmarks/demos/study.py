@@ -34,9 +34,9 @@ from consensus.machines.rounds import candidates_each
 from consensus.selection.candidates import Candidate, Merged, merge
 from consensus.selection.choice import Chooser, Weights, choose
 from consensus.selection.scores import SCALE
-from meshnode.optimisation.demos.program_runner import CandidateRunner
-from meshnode.optimisation.demos.round_spec import RoundSpec
-from tests.meshnode.optimisation.demos.in_process import keys_of
+from meshnode.optimization.demos.program_runner import CandidateRunner
+from meshnode.optimization.demos.round_spec import RoundSpec
+from tests.meshnode.optimization.demos.in_process import keys_of
 
 NODES = 4
 DRAWS = 4
@@ -115,7 +115,7 @@ async def _bootstrapped(bench: CandidateRunner, task: RoundSpec, place: int, k: 
 
 
 async def _alone(bench: CandidateRunner, task: RoundSpec, k: int) -> list[Any]:
-    """As `meshnode.optimisation.demos.select` chooses without the mesh."""
+    """As `meshnode.optimization.demos.select` chooses without the mesh."""
     until = asyncio.get_running_loop().time() + task.deadline_s
     bench = CandidateRunner(bench._mesh, task)  # the round's runner remembers runs by the positions of its candidates
     found = await bench.demos(bench.source, 4 * k, until)

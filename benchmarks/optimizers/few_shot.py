@@ -27,8 +27,8 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.models.embedded.nearest_neighbour import Index
 from meshnode.models.embedded.prompt_parsing import UNKNOWN
-from meshnode.optimisation.demo_groups import group_demos
-from meshnode.optimisation.optimizer import optimize
+from meshnode.optimization.demo_groups import group_demos
+from meshnode.optimization.optimizer import optimize
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client
 
 TRAIN, VALIDATION, TEST, DEMOS = 1000, 100, 1540, 32

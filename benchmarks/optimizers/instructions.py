@@ -20,11 +20,11 @@ from gepa.strategies.proposal_sampling import IndependentSampling
 from benchmarks.optimizers.simulated_task import FIRST_INSTRUCTION, Task, tickets, topics_in
 from benchmarks.optimizers.virtual_clock import Clock
 from meshnode.evaluation.results import Row
-from meshnode.optimisation.demo_groups import group_demos
-from meshnode.optimisation.reflective import MINIBATCH, WIDTH
-from meshnode.optimisation.reflective.strategy import Gepa
-from meshnode.optimisation.reflective.wide_steps import BestNewChild, WideSampling
-from meshnode.optimisation.search_space import Candidate, Space, Trial, best_of
+from meshnode.optimization.demo_groups import group_demos
+from meshnode.optimization.reflective import MINIBATCH, WIDTH
+from meshnode.optimization.reflective.strategy import Gepa
+from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
+from meshnode.optimization.search_space import Candidate, Space, Trial, best_of
 
 BUDGET = 780
 DEMOS = 4  # as MIPROv2 has

@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import fmean
 
 from meshnode.evaluation.racing import Race, shuffled
-from meshnode.optimisation.cost_rules import cheapest_on_target
+from meshnode.optimization.cost_rules import cheapest_on_target
 
 TARGETS = (30, 40, 50, 55, 60, 62, 65, 67, 70, 72, 74, 80)
 FIRST_SEED = 1000  # the rule's constants were chosen on lower seeds

@@ -14,8 +14,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.evaluation.store.copies import Section
 from meshnode.models.limits.spend_database import Row, Table
+from meshnode.runs.store.copies import Section
 
 SIGNATURE = b"meshnode backup 1\n"
 MAX_RECORD_BYTES = 1 << 30

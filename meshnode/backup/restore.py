@@ -25,10 +25,10 @@ from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity, load_mesh_id, verify
 from meshnode.errors import ConfigError, InvalidInput, StorageError
-from meshnode.evaluation.store.runs import check_run_id
-from meshnode.evaluation.store.sql_copies import SqlCopies
 from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
+from meshnode.runs.store.runs import check_run_id
+from meshnode.runs.store.sql_copies import SqlCopies
 from meshnode.state.wal import DirectoryLock
 from meshnode.state.wal.epochs import start_epoch
 

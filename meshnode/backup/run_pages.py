@@ -13,10 +13,10 @@ import msgspec
 
 from meshnode.backup.records import Cursor, RunPage
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.copies import PRUNED, Delta
-from meshnode.evaluation.store.runs import MESH, Run, Runs
-from meshnode.evaluation.store.sql_copies import PAGE_BYTES, SqlCopies
+from meshnode.runs.store import default_url, open_runs
+from meshnode.runs.store.copies import PRUNED, Delta
+from meshnode.runs.store.runs import MESH, Run, Runs
+from meshnode.runs.store.sql_copies import PAGE_BYTES, SqlCopies
 
 LISTED = 1000
 FILE_PAGE_ROWS = 200

@@ -32,15 +32,15 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
-from meshnode.evaluation.store.copies import Delta, Section
-from meshnode.evaluation.store.runs import LAST, Finished
-from meshnode.evaluation.store.trial_rows import TrialRows, best_trial
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
-from meshnode.optimisation.history import KIND as OPTIMISATION
-from meshnode.optimisation.options import DetachedOptimizeOptions
-from meshnode.optimisation.results import BestState, OptimisationResult, best_state
-from meshnode.optimisation.search_space import Trial
+from meshnode.optimization.history import KIND as OPTIMISATION
+from meshnode.optimization.options import DetachedOptimizeOptions
+from meshnode.optimization.results import BestState, OptimisationResult, best_state
+from meshnode.optimization.search_space import Trial
+from meshnode.runs.store.copies import Delta, Section
+from meshnode.runs.store.runs import LAST, Finished
+from meshnode.runs.store.trial_rows import TrialRows, best_trial
 
 WAIT_S = 0.05  # interval for polling the local record
 READ_S = 10.0

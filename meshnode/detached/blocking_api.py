@@ -9,8 +9,8 @@ from meshnode.detached.api import DetachedRuns, RunHandle, RunStatus
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.optimisation.options import DetachedOptimizeOptions
-from meshnode.optimisation.results import BestState, OptimisationResult
+from meshnode.optimization.options import DetachedOptimizeOptions
+from meshnode.optimization.results import BestState, OptimisationResult
 from meshnode.state.blocking_api import Runner
 
 

@@ -16,8 +16,8 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import WriteCopy
 from meshnode.detached.placement import Placement
 from meshnode.errors import MeshError, StorageError
-from meshnode.evaluation.store.copies import Delta, Section, fence_of
 from meshnode.mesh import Mesh
+from meshnode.runs.store.copies import Delta, Section, fence_of
 
 log = structlog.get_logger("meshnode.detached")
 

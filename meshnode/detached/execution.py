@@ -20,13 +20,13 @@ from meshnode.detached.shipment import SHIPS_CODE
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress
-from meshnode.evaluation.store.copies import Delta, Part
-from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, State
 from meshnode.mesh import Mesh
-from meshnode.optimisation.history import storable
-from meshnode.optimisation.reserve import detached_budget
-from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+from meshnode.optimization.history import storable
+from meshnode.optimization.reserve import detached_budget
+from meshnode.optimization.results import OptimisationProgress, OptimisationResult
 from meshnode.programs.tasks.run_code import CODE, RunCode, stored_code
+from meshnode.runs.store.copies import Delta, Part
+from meshnode.runs.store.runs import Checkpoint, Finished, Point, Run, State
 from meshnode.state.variables import Variables
 
 T = TypeVar("T")

@@ -11,8 +11,8 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.dataset import Examples, as_mapping, batches
-from meshnode.evaluation.store.copies import Part
-from meshnode.optimisation.search_space import OneOf, Range, by_name
+from meshnode.optimization.search_space import OneOf, Range, by_name
+from meshnode.runs.store.copies import Part
 
 RESULT, OPTIONS = 0, 1  # part numbers; the chunks of examples follow
 CHUNK_BYTES = 512 << 10

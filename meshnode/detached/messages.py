@@ -6,8 +6,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from meshnode.evaluation.store.copies import Delta, Section, StoreInfo
 from meshnode.mesh import Request
+from meshnode.runs.store.copies import Delta, Section, StoreInfo
 
 
 class IdentifyStore(Request[StoreInfo], array_like=True, frozen=True):

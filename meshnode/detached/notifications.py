@@ -19,8 +19,8 @@ from meshnode.core.text.money import dollars
 from meshnode.detached.status import RunStatus
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.options import NO_METRIC
-from meshnode.evaluation.store.copies import Part
 from meshnode.models.http_client.pool import HttpConnectionPool
+from meshnode.runs.store.copies import Part
 
 log = structlog.get_logger("meshnode.detached")
 

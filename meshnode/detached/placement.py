@@ -11,8 +11,8 @@ from consensus.machines.runs import Copy, CreateRun, RunRecord
 from meshnode.detached.messages import IdentifyStore
 from meshnode.errors import MeshError
 from meshnode.evaluation.request_rows import KIND as JOB
-from meshnode.evaluation.store.copies import StoreInfo
 from meshnode.mesh import Member, Mesh
+from meshnode.runs.store.copies import StoreInfo
 from meshnode.state.replication.steadiness import STEADY, rank
 
 FORMAT = SINCE[CreateRun]

@@ -18,10 +18,10 @@ from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.detached.chunks import Read, chunk_parts, read_chunks, read_in_thread, required_part
 from meshnode.detached.messages import ReadCopy
 from meshnode.errors import InvalidInput, MeshError, Unreachable
-from meshnode.evaluation.store.copies import Delta, Part, Section
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.programs.tasks.run_code import RunCode
 from meshnode.programs.tasks.tool_calls import retry_until_known
+from meshnode.runs.store.copies import Delta, Part, Section
 from meshnode.workers.deploy.project import Project, project_chunks, scan_project
 
 MANIFEST = -100_000  # the chunks of the content follow

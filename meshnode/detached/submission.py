@@ -24,7 +24,7 @@ from meshnode.detached.shipment import SHIPS_CODE, Shipment
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
-from meshnode.evaluation.metric_results import Metrics, as_list
+from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import DetachedEvaluateOptions, DetachedOptions, validated
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import PreparedRun, evaluation_request
@@ -32,16 +32,16 @@ from meshnode.evaluation.request import prepare as prepare_evaluation
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
-from meshnode.evaluation.store.copies import Delta, Part, fence_of
-from meshnode.evaluation.store.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.mesh import Mesh
-from meshnode.optimisation.base_state import default_base
-from meshnode.optimisation.options import DetachedOptimizeOptions
-from meshnode.optimisation.request import MAX_TRIALS, optimisation_request
-from meshnode.optimisation.request import prepare as prepare_optimisation
-from meshnode.optimisation.search_space import SEARCH_VERSION
-from meshnode.optimisation.state_precheck import BuildOnly
+from meshnode.optimization.base_state import default_base
+from meshnode.optimization.options import DetachedOptimizeOptions
+from meshnode.optimization.request import MAX_TRIALS, optimisation_request
+from meshnode.optimization.request import prepare as prepare_optimisation
+from meshnode.optimization.search_space import SEARCH_VERSION
+from meshnode.optimization.state_precheck import BuildOnly
 from meshnode.programs.tasks.run_code import CODE
+from meshnode.runs.store.copies import Delta, Part, fence_of
+from meshnode.runs.store.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
 
 log = structlog.get_logger("meshnode.detached")

@@ -6,10 +6,9 @@
     scheduler          assigns examples to nodes, with retries and hedging
     scoring, metrics   turn replies into scored rows: exact, contains, f1, semantic or a custom metric
     conditions         record what a run measured; `pinning` fixes it
-    rescoring          scores a stored run again
     row_aggregator     orders rows and tracks progress
     results            the result types
-    run_writer         creates, resumes and ends a run in a `store`; `journal` writes its rows
+    run_writer         creates, resumes and ends a run in a run store; `journal` writes its rows
 
 Guarantees: every example is counted exactly once. A program's exception is one failed row. Infrastructure failures are
 retried elsewhere and never scored. Local and distributed runs give the same rows in the same order. However, an example

@@ -14,12 +14,12 @@ from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh, Request
-from meshnode.models.advertisements import GetOffers
 from meshnode.models.limits import spend_records
 from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates
-from meshnode.models.retry_waiters import GetRetryWaiters
+from meshnode.models.routing.advertisements import GetOffers
+from meshnode.models.routing.retry_waiters import GetRetryWaiters
 
 log = structlog.get_logger("meshnode.evaluation")
 

@@ -48,13 +48,13 @@ from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_t
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
-from meshnode.evaluation.store.runs import NAME
 from meshnode.evaluation.wind_down import on_wind_down
 from meshnode.mesh import Mesh
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT
 from meshnode.recovery import Reason
+from meshnode.runs.store.runs import NAME
 
 log = structlog.get_logger("meshnode.evaluation")
 

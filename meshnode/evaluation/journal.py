@@ -16,9 +16,9 @@ from typing import Protocol, TypeAlias, TypeVar
 
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.evaluation.store.runs import Finished
-from meshnode.evaluation.store.trial_rows import TrialRows
 from meshnode.evaluation.stored_row import to_finished, to_row
+from meshnode.runs.store.runs import Finished
+from meshnode.runs.store.trial_rows import TrialRows
 
 T = TypeVar("T")
 Written: TypeAlias = Callable[[Exception | None], None]

@@ -13,11 +13,11 @@ from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsI
 import msgspec
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.metric_results import Metrics
+from meshnode.evaluation.metrics.results import Metrics
 from meshnode.evaluation.results import Progress, Row
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
-from meshnode.evaluation.store.runs import Runs
 from meshnode.programs.adapters import adapter_for
+from meshnode.runs.store.runs import Runs
 
 #: The metric name of a run that only collects predictions. Its rows score 0.
 NO_METRIC = "(none)"

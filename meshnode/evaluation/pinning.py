@@ -14,7 +14,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.promoted_state import Promotion, promotion_for_run
 from meshnode.mesh import Mesh
-from meshnode.models.advertisements import GetOffers, Offer
+from meshnode.models.routing.advertisements import GetOffers, Offer
 from meshnode.state.variables import Variables
 
 PINNED = "pinned_variables"  # the run setting that holds their values

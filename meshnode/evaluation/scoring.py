@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from meshnode.account import Step
 from meshnode.evaluation.failures import budget_error_of, is_infrastructure_failure
-from meshnode.evaluation.metric_results import Metrics, as_list, measure, resolve
+from meshnode.evaluation.metrics.results import Metrics, as_list, measure, resolve
+from meshnode.evaluation.metrics.step_feedback import add_step_feedback
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
-from meshnode.evaluation.step_feedback import add_step_feedback
 from meshnode.programs.tasks.result import Scores
 
 METRIC_THREADS = 8

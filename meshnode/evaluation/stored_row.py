@@ -21,8 +21,8 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.forward_rows import read_forward
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
-from meshnode.evaluation.store.runs import Finished
 from meshnode.programs.tasks.observation import Fact
+from meshnode.runs.store.runs import Finished
 
 ANSWER = "answer"  # the field that built-in metrics compare
 

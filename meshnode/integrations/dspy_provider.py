@@ -28,7 +28,7 @@ from meshnode.programs.tasks.ownership import current_owner, likely_owner
 if TYPE_CHECKING:
     from meshnode.models.node_services import NodeServices
     from meshnode.models.request_types import Origin
-    from meshnode.models.upstream_identity import Upstream
+    from meshnode.models.routing.upstream_identity import Upstream
 
 PROVIDER = "mesh"
 PREFIX = f"{PROVIDER}/"

@@ -21,7 +21,7 @@ from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap, wrap_class_method
 from meshnode.integrations.dspy_provider import PREFIX
 from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE
-from meshnode.models.upstream_identity import Upstream
+from meshnode.models.routing.upstream_identity import Upstream
 from meshnode.programs.adapters import is_worker_process
 
 #: The attribute of a stand-in that holds the mesh model's name.

@@ -27,8 +27,6 @@ from meshnode.detached.placement import can_run_code
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.run_writer import user_at_host
-from meshnode.evaluation.store.copies import Delta, fence_of
-from meshnode.evaluation.store.runs import NAME, Run, new_run, resolve_run
 from meshnode.jobs import parts
 from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.files import save_files
@@ -40,6 +38,8 @@ from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.reuse import reused_rows
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
+from meshnode.runs.store.copies import Delta, fence_of
+from meshnode.runs.store.runs import NAME, Run, new_run, resolve_run
 from meshnode.workers.deploy.project import project_chunks
 
 FOLLOW_S = 0.1

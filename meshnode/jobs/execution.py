@@ -26,9 +26,6 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
 from meshnode.errors import AppError, MeshError, StorageError
-from meshnode.evaluation.store.copies import Delta
-from meshnode.evaluation.store.run_owner import run_by_us
-from meshnode.evaluation.store.runs import State
 from meshnode.jobs import files, parts
 from meshnode.jobs.attempt import Attempt, AttemptGateway, OpenGateway, ReplayReport
 from meshnode.jobs.evaluations import EvaluationFile
@@ -38,6 +35,9 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.workspace import STARTUP, Workspace
+from meshnode.runs.store.copies import Delta
+from meshnode.runs.store.run_owner import run_by_us
+from meshnode.runs.store.runs import State
 from meshnode.workers.deploy.notebooks import NOTEBOOK_PACKAGES, notebook_command
 from meshnode.workers.deploy.overlay import Environment
 from meshnode.workers.deploy.project import Project, project_chunks

@@ -15,9 +15,9 @@ from meshnode.cluster.security.keyfile import ID_BYTES
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.evaluation.store.copies import Part
 from meshnode.jobs.parts import KIND, SECRETS
 from meshnode.mesh import Mesh
+from meshnode.runs.store.copies import Part
 
 log = structlog.get_logger("meshnode.jobs")
 

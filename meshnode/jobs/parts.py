@@ -10,8 +10,8 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from meshnode.evaluation.request_rows import KIND as JOB
-from meshnode.evaluation.store.copies import Part
 from meshnode.jobs.attempt import ReplayReport
+from meshnode.runs.store.copies import Part
 
 KIND = JOB
 

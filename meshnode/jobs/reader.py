@@ -11,11 +11,11 @@ import msgspec
 from meshnode.detached.chunks import Read, read_chunks, read_part, required_part
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.store.runs import Finished
 from meshnode.jobs import parts
 from meshnode.jobs.attempt import ReplayReport
 from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
 from meshnode.jobs.parts import JobSpec, JobState
+from meshnode.runs.store.runs import Finished
 from meshnode.workers.deploy.bundle import File
 from meshnode.workers.deploy.project import Project
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from meshnode.account import Account
-from meshnode.evaluation.store.runs import Finished
 from meshnode.evaluation.stored_row import account_of, with_account
+from meshnode.runs.store.runs import Finished
 
 
 def reused_rows(rows: Iterable[Finished]) -> list[Finished]:

@@ -1,17 +1,14 @@
 """Mesh-wide model access: any node can call a model that another node offers, without seeing its API key.
 
     request_types     requests, responses and the `Backend` interface that all layers share
-    service           serves peers' requests and advertises this node's models (`advertisements`)
-    dispatch          single flight, tracing, retry and failover; `routing` picks the endpoint
-    prefix_balancer   weighs load against prompt cache hits, using the hashes of `prompt_prefixes`
-    endpoints         this node's endpoints; `remote_endpoints` are those of its peers
-    server_pool       several servers behind one endpoint
+    service           serves peers' requests and advertises this node's models
+    routing           picks an endpoint for each request, with retry and failover
+    endpoints         this node's endpoints, and those of its peers
     middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight
-    verdicts          attributes each failure to the request, the endpoint or the account
+    responses         streams, token usage and errors
     limits            mesh-wide rate limits and budgets
     refused_runs      the runs whose callers got a budget error
-    api_fallback      uses `translation` for API formats that a provider lacks
-    endpoint_profile  an endpoint's APIs, token limits and parameter rules; `catalog` queries those of peers
+    translation       converts between API formats
     providers         adapters for OpenAI-compatible servers, Anthropic, Gemini and plugins
     http_client       pooled HTTP connections to model servers
     python_api        chat, stream and embed; wrapped by `blocking_api` and `worker_client`

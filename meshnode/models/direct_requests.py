@@ -19,8 +19,8 @@ from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.node_services import DirectRequest, Settle
 from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.responses.upstream_errors import error_of
 from meshnode.models.task_tracking import tracked
-from meshnode.models.upstream_errors import error_of
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import task_costs
 

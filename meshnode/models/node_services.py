@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 
 from meshnode.models.request_types import Call, Usage
-from meshnode.models.upstream_identity import Upstream
+from meshnode.models.routing.upstream_identity import Upstream
 
 #: Ends an admitted request with its usage, or with None if it was not billed. Only the first call counts.
 Settle: TypeAlias = Callable[[Usage | None], Coroutine[Any, Any, None]]

@@ -13,11 +13,11 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import DONE, SseParser, data_of
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, Overloaded, RemoteError, UnknownMethod
-from meshnode.models.error_messages import format_upstream_error
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of
-from meshnode.models.verdicts import Verdict, verdict_of
+from meshnode.models.responses.error_messages import format_upstream_error
+from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of
+from meshnode.models.responses.verdicts import Verdict, verdict_of
 from meshnode.programs.tasks.observation import current_observer
 
 #: A single prompt, or a conversation of messages like {"role": "user", "content": "…"}.

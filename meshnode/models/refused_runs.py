@@ -14,7 +14,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.mesh import Mesh, Request
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import Answer
-from meshnode.models.verdicts import Verdict, verdict_of
+from meshnode.models.responses.verdicts import Verdict, verdict_of
 
 MAX_RUNS = 1024
 REQUEST_TIMEOUT_S = 5.0

@@ -22,9 +22,9 @@ import msgspec
 
 from meshnode.errors import InvalidInput
 from meshnode.models.json_bodies import encode, fields_of
-from meshnode.models.response_stream import ByteStream, CompletionCallback, ResponseStream
-from meshnode.models.usage_types import Usage as Usage
-from meshnode.models.usage_types import UsageDetails as UsageDetails
+from meshnode.models.responses.stream import ByteStream, CompletionCallback, ResponseStream
+from meshnode.models.responses.usage_types import Usage as Usage
+from meshnode.models.responses.usage_types import UsageDetails as UsageDetails
 
 #: A request's API format, which determines its path under /v1. For "stored_response", see `stored_responses`.
 #: "gemini" is Gemini's own, for jobs; its body has the added fields `model`, `method` and `stream` from its URL.

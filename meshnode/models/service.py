@@ -26,12 +26,23 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh
-from meshnode.models import discovery, python_api
-from meshnode.models.advertisements import GetOffers, NodeOffers, Offer, no_such_model, pack_offers, unpack_offers
-from meshnode.models.catalog import ModelCatalog
+from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
-from meshnode.models.dispatch import ModelDispatcher
-from meshnode.models.endpoints import Endpoint
+from meshnode.models.endpoints import discovery
+from meshnode.models.endpoints.local import Endpoint
+from meshnode.models.endpoints.peer_requests import LocalEndpoint, PeerRequests
+from meshnode.models.endpoints.remote import (
+    RemoteEndpoints,
+)
+from meshnode.models.endpoints.vendor_models import (
+    MAX_OPENED,
+    UNUSED_S,
+    JobModels,
+    OpenModel,
+    job_key_settings,
+    open_everywhere,
+    vendor_settings,
+)
 from meshnode.models.limits.accounts import configured_rules
 from meshnode.models.limits.budget_calendar import GetTime
 from meshnode.models.limits.middleware import warn_without_price, with_limits
@@ -41,26 +52,23 @@ from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.middleware.throttle import Throttle
-from meshnode.models.model_groups import ModelGroup
-from meshnode.models.peer_requests import LocalEndpoint, PeerRequests
 from meshnode.models.refused_runs import RefusedRuns
-from meshnode.models.remote_endpoints import (
-    RemoteEndpoints,
-)
 from meshnode.models.request_types import Answer, BackendMiddleware, Call, Origin, Usage
-from meshnode.models.retry_waiters import GetRetryWaiters
-from meshnode.models.server_pool import ServerPool
-from meshnode.models.task_tracking import tracked
-from meshnode.models.upstream_identity import Upstream, UpstreamDirectory
-from meshnode.models.vendor_models import (
-    MAX_OPENED,
-    UNUSED_S,
-    JobModels,
-    OpenModel,
-    job_key_settings,
-    open_everywhere,
-    vendor_settings,
+from meshnode.models.routing.advertisements import (
+    GetOffers,
+    NodeOffers,
+    Offer,
+    no_such_model,
+    pack_offers,
+    unpack_offers,
 )
+from meshnode.models.routing.catalog import ModelCatalog
+from meshnode.models.routing.dispatch import ModelDispatcher
+from meshnode.models.routing.model_groups import ModelGroup
+from meshnode.models.routing.retry_waiters import GetRetryWaiters
+from meshnode.models.routing.server_pool import ServerPool
+from meshnode.models.routing.upstream_identity import Upstream, UpstreamDirectory
+from meshnode.models.task_tracking import tracked
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import MESH_MODEL_PREFIX, task_costs
 from meshnode.programs.tasks.observation import uncached_runs

@@ -13,7 +13,7 @@ from meshnode.errors import BudgetUsedUp, MeshError
 from meshnode.mesh import Caller, ChannelName, Mesh, Request
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import Answer, Call
-from meshnode.models.verdicts import Verdict, verdict_of
+from meshnode.models.responses.verdicts import Verdict, verdict_of
 from meshnode.programs.tasks.model_requests import REPORT_EVERY_S, Refusal, task_requests
 from meshnode.recovery import Reason
 

@@ -24,7 +24,7 @@ from meshnode.errors import Closed, MeshError, Unreachable, error_of
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
 from meshnode.models.request_types import Answer, Call, Origin, Usage
-from meshnode.models.upstream_identity import Upstream
+from meshnode.models.routing.upstream_identity import Upstream
 from meshnode.models.worker_socket import (
     FRAME_BYTES,
     SOCKET_VARIABLE,

@@ -16,10 +16,10 @@ import msgspec
 from meshnode.core.host.unix_socket import UnixSocketServer, framed, read_frame
 from meshnode.errors import MeshError
 from meshnode.models.cache import KEY_BYTES, WAIT_VARIABLE
+from meshnode.models.endpoints.remote import ResponsePart, response_parts
 from meshnode.models.node_services import DirectRequest, Settle
-from meshnode.models.remote_endpoints import ResponsePart, response_parts
 from meshnode.models.request_types import Backend, Call, Usage
-from meshnode.models.upstream_identity import Upstream
+from meshnode.models.routing.upstream_identity import Upstream
 
 if TYPE_CHECKING:
     from meshnode.models.cache.service import LmCache

@@ -26,10 +26,10 @@ from meshnode.detached.execution import Engine
 from meshnode.errors import MeshError
 from meshnode.jobs.api import Jobs
 from meshnode.mesh import Member, MemberChange
-from meshnode.models.advertisements import EVENT
 from meshnode.models.cache import shard_bytes
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
+from meshnode.models.routing.advertisements import EVENT
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import WorkerSocket
 from meshnode.node.certificate_expiry import CertificateExpiry
@@ -49,7 +49,7 @@ from meshnode.node.membership_log import MembershipLog
 from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
-from meshnode.optimisation.demos import Demos
+from meshnode.optimization.demos import Demos
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.server.gateway.replay.attempt_gateway import open_attempt_gateway
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED

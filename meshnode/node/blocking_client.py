@@ -23,8 +23,6 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
-from meshnode.evaluation.store.remote import RemoteRuns
-from meshnode.evaluation.store.runs import LAST, Run
 from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
 from meshnode.jobs.blocking_api import BlockingJobs
 from meshnode.mesh import Member
@@ -34,11 +32,13 @@ from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
 from meshnode.node.job_client import is_in_job
 from meshnode.node.join_progress import report_join_progress
-from meshnode.optimisation.options import OptimizeOptions
-from meshnode.optimisation.promotion import BlockingPrograms
+from meshnode.optimization.options import OptimizeOptions
+from meshnode.optimization.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import KeptRun
+from meshnode.runs.store.remote import RemoteRuns
+from meshnode.runs.store.runs import LAST, Run
 from meshnode.server.gateway.loopback_server import loopback_gateway
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.state.blocking_api import BlockingSession, BlockingVariables
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from meshnode.integrations.dspy.session import DspySession
     from meshnode.integrations.dspy.wide_gepa import MeshGEPA
     from meshnode.models.request_types import Answer, Call
-    from meshnode.optimisation.results import OptimisationResult
+    from meshnode.optimization.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
     from meshnode.server.http_server import HttpServer

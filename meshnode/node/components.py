@@ -27,7 +27,7 @@ from meshnode.node.reconnect import invite_departed, retry_seeds
 from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
-from meshnode.optimisation.demos import Demos
+from meshnode.optimization.demos import Demos
 from meshnode.server.exposure import exposures
 from meshnode.server.health import model_health
 from meshnode.state.replication.service import Replication

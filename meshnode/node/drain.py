@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from meshnode.models.remote_endpoints import DeliveryBarrier
+from meshnode.models.endpoints.remote import DeliveryBarrier
 from meshnode.node.admission import TOOL, is_work
 
 if TYPE_CHECKING:

@@ -34,7 +34,6 @@ from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for
-from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.evaluation.variant_race import race_variants
 from meshnode.mesh import Member, MemberChange, Mesh
 from meshnode.node.admission import Admission
@@ -50,13 +49,14 @@ from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_client import job_code
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.run_defaults import task_timeout, with_defaults
-from meshnode.optimisation.optimizer import run_optimisation
-from meshnode.optimisation.options import OptimizeOptions
-from meshnode.optimisation.promotion import Programs
-from meshnode.optimisation.request import optimisation_request
+from meshnode.optimization.optimizer import run_optimisation
+from meshnode.optimization.options import OptimizeOptions
+from meshnode.optimization.promotion import Programs
+from meshnode.optimization.request import optimisation_request
 from meshnode.programs.app import check_app
 from meshnode.programs.tasks.run_code import RunCode, stored_code
 from meshnode.programs.tasks.tool_calls import call_tool
+from meshnode.runs.store.runs import runs_in_mesh
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
@@ -69,8 +69,8 @@ if TYPE_CHECKING:
     from meshnode.evaluation.results import EvaluationResult
     from meshnode.jobs.api import Jobs
     from meshnode.models.service import Models
-    from meshnode.optimisation.demos import Demos
-    from meshnode.optimisation.results import OptimisationResult
+    from meshnode.optimization.demos import Demos
+    from meshnode.optimization.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
     from meshnode.state.sessions import Session

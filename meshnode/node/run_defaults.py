@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.core.config.node import Config
-from meshnode.evaluation.store import default_url
-from meshnode.evaluation.store.runs import is_generated_id
 from meshnode.programs.app import App
+from meshnode.runs.store import default_url
+from meshnode.runs.store.runs import is_generated_id
 from meshnode.server.mesh_runs import MeshRuns
 
 

@@ -12,10 +12,10 @@ import msgspec
 
 from consensus.machines.runs import RunRecord
 from meshnode.errors import InvalidInput, MeshError, Unreachable
-from meshnode.evaluation.store.remote import RemoteRuns
-from meshnode.evaluation.store.run_liveness import MESH_STATUS
-from meshnode.evaluation.store.runs import LAST, NAME, is_generated_id
 from meshnode.mesh import Request
+from meshnode.runs.store.remote import RemoteRuns
+from meshnode.runs.store.run_liveness import MESH_STATUS
+from meshnode.runs.store.runs import LAST, NAME, is_generated_id
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 

@@ -14,7 +14,7 @@ from meshnode.state.variables import Variables
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.models.service import Models
-    from meshnode.optimisation.promotion import Programs
+    from meshnode.optimization.promotion import Programs
     from meshnode.server.gateway.api_key import SharedKey
 
 

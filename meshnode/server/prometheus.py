@@ -19,8 +19,8 @@ from consensus.machines.ledger import NANO
 from consensus.machines.runs import ACTIVE, UNFINISHED
 from meshnode.core.tracing import SpanRecorder
 from meshnode.mesh import MemberState
-from meshnode.models.advertisements import Offer
 from meshnode.models.limits.spend_records import SpendTotal
+from meshnode.models.routing.advertisements import Offer
 from meshnode.recovery import Category
 from meshnode.server.health import why_not_ready
 from meshnode.server.node_protocol import ServedNode

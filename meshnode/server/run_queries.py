@@ -17,14 +17,24 @@ from msgspec.structs import asdict
 from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.conditions import labelled
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.request_rows import split_request
-from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.remote import read_records
-from meshnode.evaluation.store.run_liveness import PROGRESS, resume_hint, run_status
-from meshnode.evaluation.store.runs import (
+from meshnode.evaluation.stored_row import split, to_stored_row
+from meshnode.evaluation.table_export import error_line, line_of, plain
+from meshnode.models.limits.prices import cost_of
+from meshnode.optimization.instruction_diff import diff_instructions
+from meshnode.optimization.parameter_importance import importance_of
+from meshnode.optimization.results import summary
+from meshnode.optimization.search_space import Trial
+from meshnode.optimization.tradeoff import trade_offs
+from meshnode.programs.state_validation import MODEL
+from meshnode.runs import KeptRun, title_of
+from meshnode.runs.comparison import Pair
+from meshnode.runs.store import default_url, open_runs
+from meshnode.runs.store.remote import read_records
+from meshnode.runs.store.run_liveness import PROGRESS, resume_hint, run_status
+from meshnode.runs.store.runs import (
     MESH,
     NAME,
     Finished,
@@ -35,17 +45,7 @@ from meshnode.evaluation.store.runs import (
     matching_runs,
     no_such_run,
 )
-from meshnode.evaluation.store.trial_rows import TrialRows
-from meshnode.evaluation.stored_row import split, to_stored_row
-from meshnode.evaluation.table_export import error_line, line_of, plain
-from meshnode.models.limits.prices import cost_of
-from meshnode.optimisation.instruction_diff import diff_instructions
-from meshnode.optimisation.parameter_importance import importance_of
-from meshnode.optimisation.results import summary
-from meshnode.optimisation.search_space import Trial
-from meshnode.optimisation.tradeoff import trade_offs
-from meshnode.programs.state_validation import MODEL
-from meshnode.runs import KeptRun, title_of
+from meshnode.runs.store.trial_rows import TrialRows
 from meshnode.usage import Use
 
 CELL = 240  # maximum characters in a table cell
@@ -81,7 +81,7 @@ def execute_query(query: str, params: Mapping[str, str], meshes: Meshes) -> Any:
 
 
 def records(params: Mapping[str, str], meshes: Meshes = None) -> Any:
-    """Return a page of a run in the store's own format; see `meshnode.evaluation.store.remote`."""
+    """Return a page of a run in the store's own format; see `meshnode.runs.store.remote`."""
     with _store() as store:
         return read_records(store, _find(store, params["run"], meshes).run, params)
 

@@ -47,7 +47,9 @@ def build_program(app: App, programs: Programs, task: Task) -> Program:
 def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
     """Return the inputs, the metric, and whether the metric may run on the loop. Raises InvalidInput, UnknownMethod."""
     if task.metric is not None:  # before the inputs, so that a task without any can check the metric
-        from meshnode.evaluation import metric_results, metrics, step_feedback
+        from meshnode.evaluation import metrics
+        from meshnode.evaluation.metrics import results as metric_results
+        from meshnode.evaluation.metrics import step_feedback
 
         functions = metric_results.resolve(
             [task.metric, *(task.options.metrics if task.options else ())], metrics.of_app(app)

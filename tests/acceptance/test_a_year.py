@@ -24,7 +24,7 @@ from tests.acceptance.site_app import MODEL_PORT
 from tests.compatibility.releases import code_of
 from tests.e2e.conftest import PATIENCE_S, ROOT
 from tests.netns.site import Site, open_site
-from tests.waiting import have_voters, wait_until
+from tests.support.waiting import have_voters, wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 

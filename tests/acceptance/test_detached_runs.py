@@ -15,7 +15,7 @@ from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.e2e.conftest import cluster as cluster
 from tests.meshnode.models.stub import Stub, completion, whole
 from tests.netns.conftest import Lab, in_lab
-from tests.waiting import have_voters, wait_until
+from tests.support.waiting import have_voters, wait_until
 
 pytestmark = pytest.mark.timeout(900)
 

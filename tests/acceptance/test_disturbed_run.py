@@ -14,7 +14,7 @@ from tests.acceptance.test_detached_runs import home_of
 from tests.e2e.conftest import Cluster, get
 from tests.e2e.conftest import cluster as cluster
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, completion, silence, whole
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -15,9 +15,9 @@ import pytest
 
 from meshnode.core.host.file_descriptors import raise_limit
 from meshnode.server.capacity import capacity
-from tests.certificates import write_certificate
 from tests.e2e.conftest import Cluster
 from tests.meshnode.models.stub import Stub, completion
+from tests.support.certificates import write_certificate
 
 pytestmark = pytest.mark.xdist_group("gateway_load")
 

@@ -6,12 +6,12 @@ import pytest
 
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get
-from tests.meshnode.optimisation.reflective.model import Dictionary, words
-from tests.waiting import wait_until
+from tests.meshnode.optimization.reflective.model import Dictionary, words
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-APP = "tests.meshnode.optimisation.reflective.app:app"
+APP = "tests.meshnode.optimization.reflective.app:app"
 WIDTH = 3
 
 

@@ -2,7 +2,7 @@
 
 from statistics import fmean
 
-from tests.meshnode.optimisation.chance import BASE_SKILL, Chance
+from tests.meshnode.optimization.chance import BASE_SKILL, Chance
 
 
 def test_intervals_cover_the_truth_in_90_of_100_seeds():

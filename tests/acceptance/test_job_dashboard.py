@@ -10,8 +10,8 @@ import pytest
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.commands import ROOT
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
+from tests.support.commands import ROOT
 
 MARKUP = "<img src=x onerror=alert(1)>"
 #: Runs the benchmark's script between an evaluation with markup everywhere and a gate.

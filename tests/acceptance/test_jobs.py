@@ -11,10 +11,10 @@ import psutil
 import pytest
 
 from benchmarks.jobs import model
-from tests.commands import COMMANDS, ROOT
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get, processes_with
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS, ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -9,7 +9,7 @@ import pytest
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import ConfigError, InvalidInput, RemoteError
-from meshnode.models.api_fallback import backend_of
+from meshnode.models.endpoints.api_fallback import backend_of
 from meshnode.models.providers import provider_of
 from tests.meshnode.models.stub import Stub, chunk, events, whole
 from tests.meshnode.models.test_providers import call, read_events

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.netns.site import Site, open_site
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_an_earlier_release_works_with_an_outbound_only_node(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
 from tests.meshnode.models.stub import RecordedRequest, Write, events, whole
 from tests.meshnode.server.gateway.replay.conftest import RUN, Job, job  # noqa: F401 - fixture
 from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)  # each script imports several SDKs, which is slow under load
 

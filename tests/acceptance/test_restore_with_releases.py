@@ -5,7 +5,7 @@ import pytest
 from tests.compatibility.releases import RELEASES
 from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 

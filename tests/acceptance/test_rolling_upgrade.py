@@ -8,7 +8,7 @@ import pytest
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
-from tests.waiting import have_voters, wait_until
+from tests.support.waiting import have_voters, wait_until
 
 pytestmark = pytest.mark.timeout(600)  # starts many processes in sequence, which is slow under load
 

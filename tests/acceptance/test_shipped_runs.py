@@ -12,7 +12,7 @@ from benchmarks.jobs import model
 from tests.acceptance.test_jobs import vendor as vendor
 from tests.e2e.conftest import COMMANDS, Cluster, get
 from tests.meshnode.workers.deploy.wheels import local_index, write_files
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 #: Its first rows run immediately, and the others once the gate exists.
 APP = """

@@ -12,7 +12,7 @@ import pytest
 
 from tests.acceptance.site_app import MODEL_PORT
 from tests.netns.site import Site, open_site
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 

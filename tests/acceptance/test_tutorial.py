@@ -11,9 +11,9 @@ from pathlib import Path
 
 import httpx
 
-from tests.commands import ROOT
-from tests.ports import free_base
-from tests.waiting import wait_until
+from tests.support.commands import ROOT
+from tests.support.ports import free_base
+from tests.support.waiting import wait_until
 
 
 def test_tutorial(tmp_path):

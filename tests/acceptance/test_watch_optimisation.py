@@ -11,10 +11,10 @@ import pytest
 
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.acceptance.browser.test_runs_page import HeldDictionary
-from tests.commands import ROOT
 from tests.e2e.conftest import Cluster
-from tests.meshnode.optimisation.reflective.model import words
-from tests.waiting import wait_until
+from tests.meshnode.optimization.reflective.model import words
+from tests.support.commands import ROOT
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 200  # reached on failure only
 
@@ -37,7 +37,7 @@ def cluster(tmp_path, model):
     for name, examples in (("data", words(48, kinds=4)), ("test", unseen)):
         (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps(one) + "\n" for one in examples))
     try:
-        app = "tests.meshnode.optimisation.reflective.app:app"
+        app = "tests.meshnode.optimization.reflective.app:app"
         cluster.start("node-1", app=app, arguments=("--workers", "1", "--data-dir", str(tmp_path / "n1")))
         yield cluster
     finally:

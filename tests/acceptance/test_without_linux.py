@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from tests.e2e.conftest import ROOT
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 APP = """
 import os, pathlib, meshnode
@@ -38,7 +38,7 @@ def has_ended(pid: int) -> bool:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="removes facilities of Linux")
 def test_a_node_replaces_workers_and_recovers_from_a_crash(tmp_path: Path) -> None:
-    shutil.copy(ROOT / "tests/without_linux.py", tmp_path / "sitecustomize.py")
+    shutil.copy(ROOT / "tests/support/without_linux.py", tmp_path / "sitecustomize.py")
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "dev.jsonl").write_text('{"question": "abc", "answer": "ABC"}\n')
     home = {name: str(tmp_path / "home") for name in ("MESHNODE_RUNTIME_DIR", "XDG_STATE_HOME", "XDG_DATA_HOME")}

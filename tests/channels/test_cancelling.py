@@ -10,7 +10,7 @@ from typing import Any
 from channels.spec import MIB
 from channels.transport import Incoming
 from tests.channels.conftest import Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_cancelling_a_call_cancels_the_work(mesh: Mesh) -> None:

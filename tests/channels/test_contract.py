@@ -24,7 +24,7 @@ from channels.router import Router
 from channels.spec import CHANNELS, Limits
 from channels.transport import CHANNEL_NAMES, Channel, ChannelName, Channels, FaultError, Incoming
 from tests.channels.conftest import FAST, Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def test_both_implementations_are_channels_to_a_type_checker() -> None:

@@ -21,7 +21,7 @@ from channels.framed_tcp import FramedConnection
 from channels.router import Router
 from channels.transport import ChannelName, Incoming
 from tests.channels.conftest import Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class NodePair:

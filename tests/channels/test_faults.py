@@ -15,7 +15,7 @@ from channels.memory import Faults
 from channels.spec import COORDINATION, REAL_TIME, TELEMETRY
 from channels.transport import Incoming
 from tests.channels.conftest import FAST, Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("seed", range(4))

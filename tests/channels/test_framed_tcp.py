@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from channels import framed_tcp
 from channels.framed_tcp import FramedConnection
-from tests.waiting import until
+from tests.support.waiting import until
 
 Message = tuple[int, bytes]
 

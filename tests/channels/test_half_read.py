@@ -6,7 +6,7 @@ import zmq
 
 from channels.spec import INFERENCE, Limits, Timing
 from channels.zmq_wire import ZmqWire
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Receiver:

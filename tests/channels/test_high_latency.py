@@ -10,8 +10,8 @@ from channels.errors import ChannelError
 from channels.spec import INFERENCE, MIB
 from channels.transport import Incoming
 from tests.channels.conftest import Mesh
-from tests.relay import TcpRelay
-from tests.waiting import until
+from tests.support.relay import TcpRelay
+from tests.support.waiting import until
 
 
 async def test_windows_widen_with_the_round_trip(zeromq: Mesh) -> None:

@@ -11,7 +11,7 @@ from channels.channel_set import ChannelSet
 from channels.errors import DeadlineExceeded, Refused
 from channels.transport import ChannelName, Incoming
 from tests.channels.conftest import Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 seen: ContextVar[bytes] = ContextVar("seen", default=b"nothing")
 

@@ -19,8 +19,8 @@ from channels.transport import CHANNEL_NAMES
 from channels.zeromq import open_channels
 from channels.zmq_wire import Announcement
 from tests.channels.conftest import Mesh
-from tests.relay import TcpRelay
-from tests.waiting import until
+from tests.support.relay import TcpRelay
+from tests.support.waiting import until
 
 
 class Keys:

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from channels.socket import LoopSocket
-from tests.waiting import until
+from tests.support.waiting import until
 
 Pair = tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
 

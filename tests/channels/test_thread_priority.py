@@ -11,7 +11,7 @@ import pytest
 from channels.spec import CHANNELS
 from channels.thread_priority import is_io_thread, lower_priority, set_time_slice, threads
 from tests.channels.conftest import Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 if sys.platform != "linux":
     pytest.skip("only Linux gives each thread a priority of its own", allow_module_level=True)

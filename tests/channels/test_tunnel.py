@@ -15,7 +15,7 @@ from channels import tunnel
 from channels.direct_handshake import receive_exactly
 from channels.errors import Unreachable
 from tests.channels.conftest import FAST, EveryPeerTunnelled, Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @contextlib.asynccontextmanager

@@ -12,7 +12,7 @@ from channels.errors import Fault, Refused
 from channels.text import message_of, readable
 from channels.transport import CHANNEL_NAMES, ChannelName, FaultError, Incoming
 from tests.channels.conftest import Mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 LONE_SURROGATE = "half an emoji: \ud83d"
 #: No codec can encode this.

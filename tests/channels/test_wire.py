@@ -23,8 +23,8 @@ from channels.transport import CHANNEL_NAMES, ChannelName
 from channels.zeromq import open_channels
 from channels.zmq_wire import Announcement
 from tests.channels.conftest import FAST, Mesh, echo
-from tests.ports import free_base
-from tests.waiting import until
+from tests.support.ports import free_base
+from tests.support.waiting import until
 
 
 def port_of(address: str) -> int:

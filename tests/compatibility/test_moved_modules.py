@@ -16,7 +16,7 @@ def test_an_old_path_yields_the_same_module_object():
 
 
 def test_a_submodule_of_a_moved_package_is_not_loaded_twice():
-    assert import_module("meshnode.storage.runs") is import_module("meshnode.evaluation.store.runs")
+    assert import_module("meshnode.storage.runs") is import_module("meshnode.runs.store.runs")
 
 
 def test_an_old_module_is_an_attribute_without_an_import(monkeypatch):

@@ -8,9 +8,9 @@ import psycopg
 import pytest
 
 import meshnode
-from meshnode.evaluation.store import open_runs
 from meshnode.models.embedded.server import running
 from meshnode.runs import KeptRun
+from meshnode.runs.store import open_runs
 from tests.compatibility.app import app
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.write_store import chat_status

@@ -3,7 +3,7 @@
 import msgspec
 
 from consensus.selection.agreement import Proof
-from meshnode.optimisation.demos import of_proof
+from meshnode.optimization.demos import of_proof
 from tests.compatibility.releases import HERE
 
 

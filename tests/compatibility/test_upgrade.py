@@ -13,7 +13,7 @@ from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.compatibility.releases import HERE, RELEASES, ROOT, code_of
 from tests.e2e.conftest import get
 from tests.meshnode.cluster.security.parts import certify, new_authority
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class Mesh:

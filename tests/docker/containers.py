@@ -16,7 +16,7 @@ from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 90.0
 GOSSIP, HTTP = 7700, 7705

@@ -14,7 +14,7 @@ from testcontainers.core.docker_client import DockerClient
 
 from tests.docker.conftest import ROOT, lacking
 from tests.docker.containers import TOKEN, Node, new_key
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1200)]
 

@@ -12,7 +12,7 @@ from testcontainers.core.labels import LABEL_SESSION_ID, SESSION_ID
 
 from tests.docker.conftest import NAMES
 from tests.docker.containers import Mesh, Node, new_key, put
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1200)]  # the first to run builds the image
 

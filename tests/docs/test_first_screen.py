@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from tests.commands import COMMANDS
 from tests.docs.pages import ROOT, blocks
 from tests.docs.test_commands import arguments, shell_commands
+from tests.support.commands import COMMANDS
 
 README = ROOT / "README.md"
 FILES = {"python": "app.py", "json": "dev.jsonl"}

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from tests.commands import COMMANDS, Process
-from tests.commands import ROOT as ROOT
-from tests.waiting import have_voters, wait_until
+from tests.support.commands import COMMANDS, Process
+from tests.support.commands import ROOT as ROOT
+from tests.support.waiting import have_voters, wait_until
 
 VOTERS = 5  # the default of the `voters` setting
 PATIENCE_S = 200.0  # reached on failure only

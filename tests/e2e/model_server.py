@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.commands import COMMANDS, ROOT, Process
 from tests.e2e.conftest import PATIENCE_S, get
-from tests.ports import free_base
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS, ROOT, Process
+from tests.support.ports import free_base
+from tests.support.waiting import wait_until
 
 
 class ModelServer:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from tests.ports import free_base
+from tests.support.ports import free_base
 
 HOST = "127.0.0.1"
 PORTS = 6

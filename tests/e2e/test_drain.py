@@ -13,7 +13,7 @@ import meshnode
 from tests.e2e.conftest import PATIENCE_S, processes_with
 from tests.e2e.drain_app import LARGE
 from tests.meshnode.models.stub import Stub, completion
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the node's processes in /proc")

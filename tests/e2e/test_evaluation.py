@@ -12,7 +12,7 @@ from typing import Any
 
 import meshnode
 from tests.e2e.conftest import Cluster, RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def examples(count: int) -> list[dict[str, Any]]:

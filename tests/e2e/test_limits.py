@@ -11,7 +11,7 @@ import httpx
 
 from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.meshnode.models.stub import Stub, completion
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 NODES = 3
 LIMIT = 20

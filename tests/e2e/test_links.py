@@ -11,7 +11,7 @@ import pytest
 
 from channels.spec import Timing
 from meshnode import App, Config, Node
-from tests.waiting import until
+from tests.support.waiting import until
 
 NODES, VOTERS = 12, 5
 TIMEOUT_S = 150.0

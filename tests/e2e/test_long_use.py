@@ -22,8 +22,8 @@ import pytest
 
 import meshnode
 from meshnode.state.replication.change_feed import RETAINED_ENTRIES
-from tests import stuck
 from tests.e2e.conftest import Cluster
+from tests.support import stuck
 
 MINUTES = float(os.environ.get("MINUTES", "60"))
 SAMPLES = 60

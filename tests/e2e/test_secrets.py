@@ -10,7 +10,7 @@ import pytest
 
 from meshnode.core.text.redaction import HIDDEN
 from tests.e2e.conftest import PATIENCE_S, ROOT
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SOURCES = ("key_file", "key_env", "base", "token", "model_key", "env", "env_file", "env_url", "otlp", "otlp_headers")
 # No pattern matches these: only the host that is configured with them can redact them.

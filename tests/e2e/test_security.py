@@ -22,7 +22,7 @@ import pytest
 from meshnode.cli import main
 from meshnode.cluster.security.keyfile import load_keys
 from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode, get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PATHS = ("/config", "/status", "/members", "/metrics", "/health", "/security")
 

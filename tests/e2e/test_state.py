@@ -19,9 +19,9 @@ import pytest
 
 import meshnode
 from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode
-from tests.ports import free_base
 from tests.simulation.raft.checker import Operation, is_linearizable
-from tests.waiting import wait_until
+from tests.support.ports import free_base
+from tests.support.waiting import wait_until
 
 NODE = ("--workers", "0")
 

@@ -10,7 +10,7 @@ import meshnode
 from meshnode.errors import InvalidInput, UnknownMethod
 from tests.e2e.app import app as e2e_app
 from tests.e2e.conftest import PATIENCE_S, Cluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def owners_app() -> meshnode.App:

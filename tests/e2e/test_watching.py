@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from examples.inference import app, check, validate
 from meshnode import Config, Node, RemoteError
 from meshnode.core.tracing import Span
 from meshnode.models.embedded.server import running
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,7 +6,7 @@ import asyncio
 
 import meshnode
 from examples.strategy_swap import app
-from tests.waiting import until
+from tests.support.waiting import until
 
 EXAMPLES = [{"numbers": [number, number + 1]} for number in range(8)]
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from tests.meshnode.nodes import Nodes
-from tests.redis_server import RedisServer, need_redis
+from tests.support.redis_server import RedisServer, need_redis
 
 
 @pytest.fixture(scope="session")

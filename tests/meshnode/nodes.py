@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import meshnode
-from tests.waiting import NotYet, have_voters, until
+from tests.support.waiting import NotYet, have_voters, until
 
 PATIENCE_S = 80.0
 

@@ -17,7 +17,7 @@ from meshnode.evaluation.scheduler import executor, node_tracker, row_limit
 from meshnode.programs.app import load_app
 from meshnode.programs.tasks.result import TaskReply
 from tests.meshnode.models.stub import Stub, completion, silence, whole
-from tests.waiting import until
+from tests.support.waiting import until
 
 world = SimpleNamespace()  # the programs' own attributes would be copied for each call
 ROWS = [{"n": n, "answer": "yes"} for n in range(30)]

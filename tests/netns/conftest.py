@@ -28,9 +28,9 @@ from typing import Any, NoReturn
 
 import pytest
 
-from tests.commands import COMMANDS, Process
 from tests.e2e.conftest import PATIENCE_S, ROOT, get, processes_with
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS, Process
+from tests.support.waiting import wait_until
 
 NAMES = ("a", "b", "c")
 MORE = (*NAMES, "d")  # for tests that need four hosts

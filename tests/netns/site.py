@@ -17,10 +17,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.commands import COMMANDS
 from tests.e2e.conftest import PATIENCE_S, ROOT
 from tests.netns.conftest import Lab, in_lab, ip
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS
+from tests.support.waiting import wait_until
 
 GATEWAY, PRIVATE = "192.168.1.1", "192.168.1.2"
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.netns.conftest import ADDRESS, NAMES, PORT, Lab, in_lab, ip
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(600)]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.netns.conftest import ADDRESS, NAMES, PORT, Lab, open_lab
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns")]
 

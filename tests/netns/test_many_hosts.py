@@ -19,9 +19,9 @@ from typing import Any
 
 import pytest
 
-from tests.commands import COMMANDS, ROOT, Process
 from tests.netns.conftest import ADDRESS, NAMES, Lab, in_lab
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS, ROOT, Process
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(3600)]
 

@@ -15,7 +15,7 @@ import pytest
 
 from tests.e2e.conftest import ROOT
 from tests.netns.conftest import ADDRESS, NAMES, Lab, in_lab
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(600)]
 

@@ -110,7 +110,7 @@ def precheck_files(
 ) -> CheckedDataset:
     """Read the files once up front, to report a bad line early. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
-    from meshnode.evaluation.metric_precheck import SAMPLE_SIZE
+    from meshnode.evaluation.metrics.precheck import SAMPLE_SIZE
 
     _show_warnings()
     if "-" in data and sys.stdin.isatty():
@@ -127,8 +127,8 @@ def precheck_files(
 
 
 def _metric_warning(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
-    from meshnode.evaluation.metric_precheck import metric_mismatch
     from meshnode.evaluation.metrics import METRICS
+    from meshnode.evaluation.metrics.precheck import metric_mismatch
 
     problem = metric_mismatch(metric, examples) if metric in METRICS else None
     return problem and f"{problem} (unless the app has a metric {metric!r} of its own)"

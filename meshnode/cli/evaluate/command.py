@@ -353,7 +353,7 @@ def _print(result: dict[str, Any], worst: list[Row], predicted: list[str]) -> No
 
 
 def _warn_type_mismatch(worst: list[Row]) -> None:
-    from meshnode.evaluation.metric_precheck import type_mismatch
+    from meshnode.evaluation.metrics.precheck import type_mismatch
 
     pairs = ((row.example, row.prediction) for row in worst if row.error is None)
     summary = (

@@ -84,7 +84,7 @@ def _evaluate_in_process(
     from meshnode.core.runtime.event_loop import run
     from meshnode.core.text.json_text import to_json
     from meshnode.evaluation.results import row_with_its_run
-    from meshnode.evaluation.store import default_url
+    from meshnode.runs.store import default_url
 
     options = {**options, "keep": keep is not False}
     if keep:

@@ -26,7 +26,7 @@ def run_race(
     from meshnode.cli.connection.temporary_node import run_temporary_node
     from meshnode.core.logs import configure_logs
     from meshnode.core.runtime.event_loop import run
-    from meshnode.evaluation.store import default_url
+    from meshnode.runs.store import default_url
 
     options = {**options, "keep": keep is not False, "keep_results": False, **({"runs": default_url()} if keep else {})}
     configure_logs(config.log_level)

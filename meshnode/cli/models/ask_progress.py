@@ -11,7 +11,7 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError
-from meshnode.models.error_messages import format_cooldown
+from meshnode.models.responses.error_messages import format_cooldown
 
 FIRST_S = 1.5  # most responses start sooner
 NEXT_S = 2.0

@@ -14,7 +14,7 @@ from meshnode.cli.connection.http_client import NodeExchange
 from meshnode.core import sse
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError, error_of
-from meshnode.models import error_messages
+from meshnode.models.responses import error_messages
 
 
 def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Iterator[dict[str, Any]]:

@@ -22,7 +22,7 @@ from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
-    from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+    from meshnode.optimization.results import OptimisationProgress, OptimisationResult
 
 Show = Callable[["OptimisationProgress"], None]
 Examples = Iterable[Mapping[str, Any]]
@@ -156,7 +156,7 @@ def optimize(
     from meshnode.cli.connection.temporary_node import temporary_node_config
     from meshnode.cli.evaluate.command import warn_of_budget_gaps
     from meshnode.core.text.parse_values import json_or_text
-    from meshnode.evaluation.store import default_url
+    from meshnode.runs.store import default_url
 
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")

@@ -10,7 +10,7 @@ from meshnode.core.text.money import amount
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
-    from meshnode.optimisation.estimate import OptimisationEstimate
+    from meshnode.optimization.estimate import OptimisationEstimate
 
 
 def estimate(
@@ -23,8 +23,8 @@ def estimate(
     from meshnode.core.logs import configure_logs
     from meshnode.core.runtime.event_loop import run
     from meshnode.evaluation.pinning import Pins
-    from meshnode.optimisation.estimate import estimate_optimisation
-    from meshnode.optimisation.request import optimisation_request
+    from meshnode.optimization.estimate import estimate_optimisation
+    from meshnode.optimization.request import optimisation_request
 
     configure_logs(config.log_level)
     request = optimisation_request(program, settings)

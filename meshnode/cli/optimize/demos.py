@@ -19,7 +19,7 @@ from meshnode.cli.connection.http_client import get, post_for_lines
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 
 if TYPE_CHECKING:
-    from meshnode.optimisation.demos import Selection
+    from meshnode.optimization.demos import Selection
 
 proof_argument = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 
@@ -60,7 +60,7 @@ def select(
     """
     from meshnode.cli.common.dataset_options import precheck_files
     from meshnode.cli.common.output_files import check_outputs, write_result
-    from meshnode.optimisation.demos.round_spec import MAX_DEADLINE_S
+    from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
@@ -134,7 +134,7 @@ def verify(file: Path) -> None:
 
 def _estimate(program: str, examples: int, k: int, node: str | None) -> dict[str, int]:
     """Return the runs and nodes of a selection; empty if no node has the program."""
-    from meshnode.optimisation.demos.estimate import estimated_runs
+    from meshnode.optimization.demos.estimate import estimated_runs
 
     nodes = sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
     if not nodes or not examples:
@@ -147,7 +147,7 @@ def _estimate(program: str, examples: int, k: int, node: str | None) -> dict[str
 def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
     """Show progress on stderr: one updating line in a terminal, otherwise one line per phase."""
     from meshnode.core.text.terminal_escaping import visible
-    from meshnode.optimisation.demos.progress import RoundProgress, describe
+    from meshnode.optimization.demos.progress import RoundProgress, describe
 
     is_terminal = sys.stderr.isatty()
     before = ""
@@ -173,7 +173,7 @@ def _load_proof(file: Path) -> Selection:
     import msgspec
 
     from consensus.selection.agreement import Proof
-    from meshnode.optimisation.demos import of_proof
+    from meshnode.optimization.demos import of_proof
 
     content = file.read_bytes()
     try:

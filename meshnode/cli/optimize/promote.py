@@ -62,8 +62,8 @@ def _from_file(source: str) -> dict[str, Any]:
 
 
 def _from_run(program: str, run: str, url: str | None, node: str | None) -> dict[str, Any]:
-    from meshnode.evaluation.store.run_liveness import run_status
     from meshnode.runs import load
+    from meshnode.runs.store.run_liveness import run_status
 
     with load(run, runs=url, node=node if url is None else None) as stored:
         if stored.run.kind == "dspy":

@@ -18,7 +18,7 @@ from meshnode.core.text.terminal_escaping import visible
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from meshnode.optimisation.results import OptimisationProgress
+    from meshnode.optimization.results import OptimisationProgress
 
 Progress = Mapping[str, Any]
 

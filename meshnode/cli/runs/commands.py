@@ -23,9 +23,9 @@ from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from meshnode.evaluation.score_history import ScoreHistory
-    from meshnode.evaluation.store.runs import Run, Runs
     from meshnode.runs import KeptRun
+    from meshnode.runs.score_history import ScoreHistory
+    from meshnode.runs.store.runs import Run, Runs
     from meshnode.usage import Use
 
 PROMPTS = 10  # the best prompts listed for a job or a DSPy session
@@ -53,8 +53,8 @@ for _command in (*run_control.COMMANDS, rescore):
 @json_option
 def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
     """List runs, the newest first."""
-    from meshnode.evaluation.store.run_liveness import resume_hint, run_status
     from meshnode.runs import newest, title_of
+    from meshnode.runs.store.run_liveness import resume_hint, run_status
 
     found = newest(limit, runs=url, node=node)
     if as_json:
@@ -74,7 +74,7 @@ def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> N
         print_status("this mesh has no stored runs")
     else:
         from meshnode.core.text.redaction import hide_in_text
-        from meshnode.evaluation.store import default_url
+        from meshnode.runs.store import default_url
 
         location = hide_in_text(url or default_url())
         print_status(f"no runs are stored in {location}; --node NAME and `meshnode page` show the runs of a mesh")
@@ -98,8 +98,8 @@ def show(
     """
     import msgspec
 
-    from meshnode.evaluation.store.run_liveness import resume_hint
     from meshnode.runs import load
+    from meshnode.runs.store.run_liveness import resume_hint
 
     with load(run, runs=url, node=node) as stored:
         if rows or failed or worst is not None:
@@ -174,8 +174,8 @@ def export(run: str, out: Path, url: str | None, node: NodeTarget, as_json: bool
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
-    from meshnode.evaluation.store.run_liveness import run_status
     from meshnode.runs import load
+    from meshnode.runs.store.run_liveness import run_status
 
     table_format(out)
     check_outputs({"--out": out})
@@ -204,7 +204,7 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     """Delete old runs with all their rows."""
     from pydantic import ByteSize, TypeAdapter, ValidationError
 
-    from meshnode.evaluation.store.pruning import prune as forget
+    from meshnode.runs.store.pruning import prune as forget
 
     if older_than is None and max_size is None:
         raise click.UsageError("specify which runs to delete: --older-than DAYS, --max-size SIZE, or both")
@@ -254,10 +254,10 @@ def _print(
     from meshnode.cli.runs.rows import format_spend, score_pairs
     from meshnode.evaluation.conditions import labelled, mixed
     from meshnode.evaluation.pinning import PINNED
-    from meshnode.evaluation.store.pruning import AUTOSAVED
-    from meshnode.evaluation.store.run_liveness import MESH_STATUS, run_status
-    from meshnode.evaluation.store.runs import MESH
     from meshnode.runs import title_of
+    from meshnode.runs.store.pruning import AUTOSAVED
+    from meshnode.runs.store.run_liveness import MESH_STATUS, run_status
+    from meshnode.runs.store.runs import MESH
 
     hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
     summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
@@ -329,14 +329,14 @@ def _print_score_history(history: ScoreHistory, began: float) -> None:
 
 
 def _trials(stored: KeptRun) -> list[dict[str, Any]]:
-    from meshnode.optimisation.results import summary
+    from meshnode.optimization.results import summary
 
     return [summary(trial) for trial in stored.trials()]
 
 
 def _curve(stored: KeptRun) -> tuple[list[tuple[float, float]], str]:
     """Return an optimisation's scores over time, or an evaluation's running mean over examples."""
-    from meshnode.optimisation.history import KIND
+    from meshnode.optimization.history import KIND
 
     if stored.run.kind == KIND:
         return [(round(p.at - stored.run.created, 1), p.value) for p in stored.history() if p.name == "score"], " s"
@@ -347,7 +347,7 @@ def _curve(stored: KeptRun) -> tuple[list[tuple[float, float]], str]:
 
 @contextmanager
 def _store(url: str | None) -> Iterator[Runs]:
-    from meshnode.evaluation.store import default_url, open_runs
+    from meshnode.runs.store import default_url, open_runs
 
     store = open_runs(url or default_url())
     try:
@@ -359,8 +359,8 @@ def _store(url: str | None) -> Iterator[Runs]:
 def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
-    from meshnode.evaluation.store.run_liveness import run_status
     from meshnode.runs import title_of
+    from meshnode.runs.store.run_liveness import run_status
 
     return {**msgspec.to_builtins(run), "program": title_of(run), "standing": run_status(run)}
 

@@ -191,7 +191,7 @@ def _submit_as_client(
     from meshnode.core.runtime.event_loop import run
     from meshnode.detached.placement import can_run_code
     from meshnode.evaluation.request import KIND as EVALUATION
-    from meshnode.optimisation.history import KIND as OPTIMISATION
+    from meshnode.optimization.history import KIND as OPTIMISATION
     from meshnode.programs.app import load_app
 
     app, load_error = config.app, None

@@ -46,9 +46,9 @@ def rescore(
     from meshnode.cli.evaluate.execution import run_evaluation
     from meshnode.cli.runs.rows import format_failed, format_spend, print_warnings, score_pairs
     from meshnode.evaluation.metrics import is_built_in
-    from meshnode.evaluation.rescoring import score_here
     from meshnode.evaluation.results import Row, Spent, row_from_json
     from meshnode.runs import load
+    from meshnode.runs.rescoring import score_here
 
     config = temporary_node_config(app, (), None) if app else None
     options = {"metric": list(metrics), "predictions": True, "budget": budget}

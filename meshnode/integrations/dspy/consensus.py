@@ -28,9 +28,9 @@ from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.proxy import local, program_of
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.mesh import Mesh
-from meshnode.optimisation.demos import RoundProgress, Selection
-from meshnode.optimisation.demos.round_spec import RUNS
-from meshnode.optimisation.demos.select import Demos
+from meshnode.optimization.demos import RoundProgress, Selection
+from meshnode.optimization.demos.round_spec import RUNS
+from meshnode.optimization.demos.select import Demos
 from meshnode.programs.app import App
 
 

@@ -26,7 +26,7 @@ from meshnode.evaluation import metrics
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
-from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
+from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
 
 Demo = Mapping[str, Any]
 

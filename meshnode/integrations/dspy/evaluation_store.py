@@ -14,18 +14,18 @@ from meshnode.core.serialization import pack
 from meshnode.errors import MeshError
 from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.dataset import digest_of, fields_of
-from meshnode.evaluation.metric_results import measure
+from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.request import KIND, PreparedRun, run_settings
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.evaluation.store.runs import MESH, NAME
 from meshnode.evaluation.stored_row import to_finished
 from meshnode.evaluation.table_export import plain
 from meshnode.integrations.dspy.compiled_state import state_of
 from meshnode.integrations.dspy.proxy import program_of
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 from meshnode.programs.tasks.result import TaskError
+from meshnode.runs.store.runs import MESH, NAME
 
 log = structlog.get_logger("meshnode.dspy")
 

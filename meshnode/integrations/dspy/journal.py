@@ -24,11 +24,11 @@ from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.request import PreparedRun
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.evaluation.score_history import ScoreRecorder
-from meshnode.evaluation.store.runs import Finished, check_run_id
-from meshnode.evaluation.store.trial_rows import all_rows
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
 from meshnode.programs.tasks.result import TaskError
+from meshnode.runs.score_history import ScoreRecorder
+from meshnode.runs.store.runs import Finished, check_run_id
+from meshnode.runs.store.trial_rows import all_rows
 
 
 def key_of(example: bytes, state: bytes) -> bytes:

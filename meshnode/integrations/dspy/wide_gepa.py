@@ -12,8 +12,8 @@ import dspy
 
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
-from meshnode.optimisation.reflective import MINIBATCH, WIDTH
-from meshnode.optimisation.reflective.wide_steps import BestNewChild, WideSampling
+from meshnode.optimization.reflective import MINIBATCH, WIDTH
+from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
 
 Texts = dict[str, str]
 Records = Mapping[str, Sequence[Mapping[str, Any]]]

@@ -18,7 +18,7 @@ MAX_REPORT_BYTES = 1 << 20
 
 
 class EvaluationObserver:
-    """A DSPy callback that never raises. report: gets one line of JSON; see `meshnode.evaluation.score_history`."""
+    """A DSPy callback that never raises. report: gets one line of JSON; see `meshnode.runs.score_history`."""
 
     def __init__(self, report: Callable[[bytes], object]) -> None:
         self._report = report

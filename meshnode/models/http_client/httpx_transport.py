@@ -12,9 +12,9 @@ import httpx2
 from socksio import SOCKSError
 
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
-from meshnode.models.billable import mark_reached
+from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
-from meshnode.models.response_stream import PushSource
+from meshnode.models.responses.stream import PushSource
 
 _ERRORS = (httpx2.HTTPError, SOCKSError, OSError)
 

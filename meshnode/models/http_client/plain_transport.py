@@ -15,9 +15,9 @@ from urllib.parse import SplitResult
 import httptools
 
 from meshnode.errors import MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
-from meshnode.models.billable import mark_reached
+from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
-from meshnode.models.response_stream import PushSource
+from meshnode.models.responses.stream import PushSource
 
 MAX_HEAD_BYTES = 64 * 1024
 STALE_S = 0.25  # a reused connection that closes this soon, with no response, was already being closed

@@ -11,7 +11,7 @@ from urllib.request import getproxies, proxy_bypass
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import ConfigError, MeshError, RemoteError, Unreachable
-from meshnode.models.billable import mark_reached
+from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.plain_transport import PlainTransport
 from meshnode.models.http_client.responses import UpstreamResponse
 

@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from meshnode.models.billable import may_be_billed
+from meshnode.models.endpoints.billable import may_be_billed
 from meshnode.models.request_types import Answer
-from meshnode.models.response_stream import ResponseStream
+from meshnode.models.responses.stream import ResponseStream
 
 FINISH_S = 300.0
 STREAM_FINISH_S = 30.0  # for the first token, and again for the rest

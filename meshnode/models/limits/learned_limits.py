@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping
 
 from consensus.machines.ledger import NONE, Per, Rules
-from meshnode.models.upstream_errors import seconds
+from meshnode.models.responses.upstream_errors import seconds
 
 #: Earlier releases guessed unreported limits and marked them with this otherwise unused `per` value.
 GUESSED: Per = "day"

@@ -12,7 +12,7 @@ import structlog
 from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
-from meshnode.models.billable import marked_usage
+from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
@@ -25,7 +25,7 @@ from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Answer, Backend, Call, Usage
-from meshnode.models.upstream_errors import SHOULD_RETRY
+from meshnode.models.responses.upstream_errors import SHOULD_RETRY
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 log = structlog.get_logger("meshnode.models")

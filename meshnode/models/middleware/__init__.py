@@ -9,5 +9,5 @@
     redaction         removes secrets from a provider's errors; wraps the provider directly
 
 The first three run on the endpoint's node, so they apply to all callers. Retries happen only on the node where the
-request originated (`meshnode.models.dispatch`).
+request originated (`meshnode.models.routing.dispatch`).
 """

@@ -17,8 +17,8 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call, Usage
-from meshnode.models.upstream_errors import summarize_error
-from meshnode.models.verdicts import VERDICT, Verdict, verdict_of
+from meshnode.models.responses.upstream_errors import summarize_error
+from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of
 
 FAILURES = 5
 PAUSE_S = 0.5

@@ -14,7 +14,7 @@ from meshnode.core.sse import data_of
 from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import MeshError
 from meshnode.models.request_types import Answer, Backend, Call
-from meshnode.models.response_stream import EventFilter
+from meshnode.models.responses.stream import EventFilter
 
 # Quotes in generated text are escaped, so they do not match.
 _ERROR_FIELD = re.compile(rb'"(?:errors?|detail)"(?!\s*:\s*null)')

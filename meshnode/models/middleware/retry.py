@@ -18,11 +18,11 @@ import msgspec
 from channels.rng import chance
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
-from meshnode.models.error_messages import format_retry_time
 from meshnode.models.request_types import Answer, Call
-from meshnode.models.stored_responses import may_be_stored_elsewhere
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S
-from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
+from meshnode.models.responses.error_messages import format_retry_time
+from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S
+from meshnode.models.responses.verdicts import Verdict, may_retry_here, verdict_of
+from meshnode.models.routing.stored_responses import may_be_stored_elsewhere
 
 
 class ModelRetryPolicy(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ from meshnode.errors import InvalidInput, MeshTimeout
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.stream_fanout import Fanout, SharedCost
 from meshnode.models.request_types import Answer, Backend, Call, Usage
-from meshnode.models.response_status import is_complete_body, stream_status
+from meshnode.models.responses.status import is_complete_body, stream_status
 from meshnode.programs.tasks.model_requests import following
 
 FROM_CACHE = "x-meshnode-cache"

@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshTimeout, Overloaded
-from meshnode.models.error_messages import format_cooldown, format_retry_delay
 from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, summarize_error
-from meshnode.models.verdicts import Verdict, may_retry_here, verdict_of
+from meshnode.models.responses.error_messages import format_cooldown, format_retry_delay
+from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, summarize_error
+from meshnode.models.responses.verdicts import Verdict, may_retry_here, verdict_of
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 MAX_QUEUED = 16_384  # queue capacity; beyond it, the longest flow's newest request is rejected

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from meshnode.models.request_types import Answer, Backend, Call
-from meshnode.models.stream_timer import StreamTimer, current_timer
+from meshnode.models.responses.stream_timer import StreamTimer, current_timer
 
 
 def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, total_s: float) -> Backend:

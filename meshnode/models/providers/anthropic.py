@@ -7,12 +7,12 @@ from collections.abc import Collection
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
-from meshnode.models.endpoint_profile import EndpointProfile
+from meshnode.models.endpoints.profile import EndpointProfile
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.http_responses import as_openai, buffered_response, includes_usage, streamed_response
 from meshnode.models.request_types import ANTHROPIC_FORMS, PATHS, Answer, Call, Form
-from meshnode.models.token_usage import UsageCounter
+from meshnode.models.responses.token_usage import UsageCounter
 from meshnode.models.translation.chat_to_anthropic import MessagesToChatStream, to_chat, to_messages, usual_max_output
 from meshnode.models.translation.stream import TranslationFilter
 

@@ -10,16 +10,16 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import RemoteError
-from meshnode.models.billable import mark_reached, mark_usage
+from meshnode.models.endpoints.billable import mark_reached, mark_usage
 from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Call, Usage
-from meshnode.models.response_status import StreamStatus, embedded_error
-from meshnode.models.response_stream import EventFilter, ResponseStream
-from meshnode.models.stream_timer import StreamTimer, current_timer
-from meshnode.models.token_usage import UsageCounter, usage_in
-from meshnode.models.upstream_errors import error_of, status_of_error
-from meshnode.models.verdicts import with_verdict
+from meshnode.models.responses.status import StreamStatus, embedded_error
+from meshnode.models.responses.stream import EventFilter, ResponseStream
+from meshnode.models.responses.stream_timer import StreamTimer, current_timer
+from meshnode.models.responses.token_usage import UsageCounter, usage_in
+from meshnode.models.responses.upstream_errors import error_of, status_of_error
+from meshnode.models.responses.verdicts import with_verdict
 
 #: Opening events and pings are withheld this long at most, so that the client's own timeouts do not expire.
 PREAMBLE_HOLD_S = 5.0

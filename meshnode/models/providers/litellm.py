@@ -15,7 +15,7 @@ from typing import Any
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
 from meshnode.errors import ConfigError, MeshTimeout
-from meshnode.models.billable import mark_reached
+from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.http_responses import buffered_response, includes_usage, streamed_response

@@ -12,14 +12,14 @@ from typing import Any
 import msgspec
 
 from meshnode.core.config.models import ModelSettings
-from meshnode.models.endpoint_profile import EndpointProfile
+from meshnode.models.endpoints.profile import EndpointProfile
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode
 from meshnode.models.providers.http_responses import buffered_response, forwarded_headers, streamed_response
 from meshnode.models.request_types import PATHS, Answer, Call, Form
-from meshnode.models.stored_responses import StoredResponseRequest
-from meshnode.models.upstream_errors import NO_SUCH_PATH
-from meshnode.models.verdicts import VERDICT, Verdict
+from meshnode.models.responses.upstream_errors import NO_SUCH_PATH
+from meshnode.models.responses.verdicts import VERDICT, Verdict
+from meshnode.models.routing.stored_responses import StoredResponseRequest
 
 BASE = "https://api.openai.com/v1"
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
 
 from meshnode.models.json_bodies import encode
-from meshnode.models.response_status import FAILED_FINISH_REASONS
+from meshnode.models.responses.status import FAILED_FINISH_REASONS
 from meshnode.models.translation.content import json_object, parts_of, text_of
 from meshnode.models.translation.failures import generation_failed, raise_if_error
 

@@ -10,7 +10,7 @@ import msgspec
 
 from meshnode.core.sse import DONE, data_event, data_of
 from meshnode.models.json_bodies import encode
-from meshnode.models.response_stream import EventFilter
+from meshnode.models.responses.stream import EventFilter
 from meshnode.models.translation.failures import generation_failed, raise_if_error, reading_response
 
 #: Sent for input without a translation, such as a ping, so that idle timeouts downstream see the activity.

@@ -9,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnode.core.runtime.task_supervisor import Supervisor
-from meshnode.models.model_groups import MIN_SAMPLES, ModelGroup
-from meshnode.models.server_pool import ServerPool
+from meshnode.models.routing.model_groups import MIN_SAMPLES, ModelGroup
+from meshnode.models.routing.server_pool import ServerPool
 from meshnode.node.controllers.concurrency_limit import ConcurrencyController
 from meshnode.node.controllers.concurrency_limit import fact as of_endpoint
 from meshnode.node.controllers.model_choice import ModelChoiceController, fact, spent
@@ -21,7 +21,7 @@ from meshnode.node.controllers.service import Controllers
 
 if TYPE_CHECKING:
     from meshnode.evaluation.metrics import Metric
-    from meshnode.models.endpoints import Endpoint
+    from meshnode.models.endpoints.local import Endpoint
     from meshnode.models.service import Models
 
 

@@ -19,8 +19,8 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.datasets import read_examples
 from meshnode.evaluation.metrics import Metric, find, score
 from meshnode.models import python_api
-from meshnode.models.model_groups import ModelGroup
 from meshnode.models.request_types import Answer, Call, Origin
+from meshnode.models.routing.model_groups import ModelGroup
 
 SAMPLE_SIZE = 20
 CHECK_INTERVAL_S = 600.0

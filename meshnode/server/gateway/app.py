@@ -21,12 +21,12 @@ from starlette.types import Receive, Scope, Send
 from meshnode.core.config.vendors import WILDCARDS
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError
-from meshnode.models.advertisements import no_such_model
-from meshnode.models.catalog import ModelCatalog, ModelLimits
 from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
-from meshnode.models.response_status import reports_error
-from meshnode.models.verdicts import VERDICT, Verdict, verdict_of
+from meshnode.models.responses.status import reports_error
+from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of
+from meshnode.models.routing.advertisements import no_such_model
+from meshnode.models.routing.catalog import ModelCatalog, ModelLimits
 from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of

@@ -21,7 +21,7 @@ from meshnode.core.sse import data_of
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.request_types import Answer, Call
-from meshnode.models.stored_responses import EventObserver, StoredResponseRequest
+from meshnode.models.routing.stored_responses import EventObserver, StoredResponseRequest
 from meshnode.server.gateway.app import Models, Offer
 from meshnode.server.gateway.authentication import CredentialError
 

@@ -13,7 +13,7 @@ from starlette.types import Scope
 from meshnode.errors import MeshError
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.request_types import Backend, Call, Origin
-from meshnode.models.stored_responses import StoredResponseRequest
+from meshnode.models.routing.stored_responses import StoredResponseRequest
 from meshnode.server.gateway.authentication import CredentialError
 from meshnode.server.gateway.error_formats import Refused
 

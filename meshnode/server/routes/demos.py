@@ -17,10 +17,10 @@ from starlette.routing import Route
 
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.optimisation.demos import SelectDemos, SelectionUpdate
-from meshnode.optimisation.demos.progress import plain
-from meshnode.optimisation.demos.round_spec import MAX_DEADLINE_S
-from meshnode.optimisation.demos.select import GetRecentRounds
+from meshnode.optimization.demos import SelectDemos, SelectionUpdate
+from meshnode.optimization.demos.progress import plain
+from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
+from meshnode.optimization.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_body, json_response, to_json

@@ -30,8 +30,8 @@ from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.jobs.reader import JobResult
-from meshnode.optimisation.history import KIND as OPTIMISATION
-from meshnode.optimisation.results import OptimisationResult
+from meshnode.optimization.history import KIND as OPTIMISATION
+from meshnode.optimization.results import OptimisationResult
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.request_body import read_body

@@ -26,7 +26,7 @@ from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
-from meshnode.evaluation.store import default_url
+from meshnode.runs.store import default_url
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_body, status_of, to_json
 

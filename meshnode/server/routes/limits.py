@@ -26,7 +26,6 @@ from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Request as MeshRequest
-from meshnode.models.advertisements import Offer
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import GetQuotaWaiters
@@ -36,6 +35,7 @@ from meshnode.models.limits.spend_records import By as SumsBy
 from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.models.limits.user_accounts import USER
+from meshnode.models.routing.advertisements import Offer
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.request_body import read_body

@@ -21,9 +21,9 @@ from starlette.routing import Route
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.models.advertisements import Offer
-from meshnode.models.remote_endpoints import ModelRequest, ResponsePart, use_node_name
+from meshnode.models.endpoints.remote import ModelRequest, ResponsePart, use_node_name
 from meshnode.models.request_types import Call
+from meshnode.models.routing.advertisements import Offer
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response

@@ -34,9 +34,9 @@ from consensus.machines.sessions import SessionChange
 from meshnode.cluster.relay.routes import describe_route
 from meshnode.errors import MeshError
 from meshnode.mesh import Member
-from meshnode.models.advertisements import Offer
-from meshnode.optimisation.demos import RoundProgress
-from meshnode.optimisation.demos.select import GetRecentRounds
+from meshnode.models.routing.advertisements import Offer
+from meshnode.optimization.demos import RoundProgress
+from meshnode.optimization.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.server.status.member_history import MemberHistory

@@ -14,7 +14,7 @@ from typing import Any
 from consensus.machines.composite import Machine
 from consensus.machines.rounds import RoundState
 from consensus.selection.agreement import read
-from meshnode.optimisation.demos.progress import RoundProgress
+from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.state.sessions import key_of
 
 MAX_SESSIONS = 50

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from meshnode.errors import AppError, MeshError
 from meshnode.evaluation.promoted_state import starting_promotion
 from meshnode.mesh import Member, Mesh
-from meshnode.optimisation.state_precheck import NO_INPUTS, was_built
+from meshnode.optimization.state_precheck import NO_INPUTS, was_built
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group, leaves
 from meshnode.programs.state_validation import split_model

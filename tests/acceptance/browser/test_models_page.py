@@ -14,9 +14,9 @@ import pytest
 from meshnode import Config
 from meshnode.node.blocking_client import BlockingMesh
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.commands import COMMANDS, ROOT
 from tests.e2e.conftest import PATIENCE_S, wait_until
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, streamed
+from tests.support.commands import COMMANDS, ROOT
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

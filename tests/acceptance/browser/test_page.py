@@ -13,7 +13,7 @@ import pytest
 
 import meshnode
 from tests.e2e.conftest import Cluster, RunningNode, get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page

@@ -13,16 +13,16 @@ import meshnode
 from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
-from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.store.run_owner import OWNER_KEY
-from meshnode.evaluation.store.runs import Finished
 from meshnode.evaluation.stored_row import to_finished
+from meshnode.runs.store import open_runs
+from meshnode.runs.store.run_owner import OWNER_KEY
+from meshnode.runs.store.runs import Finished
 from tests.acceptance.browser.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
-from tests.meshnode.optimisation.reflective.app import app
-from tests.meshnode.optimisation.reflective.model import Dictionary, words
-from tests.waiting import wait_until
+from tests.meshnode.optimization.reflective.app import app
+from tests.meshnode.optimization.reflective.model import Dictionary, words
+from tests.support.waiting import wait_until
 
 ROWS = 20_000
 MARKUP = "<img src=x onerror=alert(1)>"

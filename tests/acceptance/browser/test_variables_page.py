@@ -9,7 +9,7 @@ import pytest
 import meshnode
 from tests.acceptance.browser.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page, value_of  # noqa: F401 - fixtures
 from tests.e2e.conftest import Cluster
-from tests.redis_server import RedisServer
+from tests.support.redis_server import RedisServer
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page

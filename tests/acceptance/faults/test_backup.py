@@ -11,9 +11,9 @@ import pytest
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.acceptance.faults.test_operating import done, read, write
-from tests.commands import COMMANDS
 from tests.e2e.conftest import APP, PATIENCE_S, Cluster, RunningNode, get
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)  # starts many processes in sequence, which is slow under load
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.meshnode.optimisation.demos.app import examples
+from tests.meshnode.optimization.demos.app import examples
 from tests.netns.conftest import MORE, Lab, in_lab
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns")]
 
@@ -23,7 +23,7 @@ TIMEOUT_S = 120  # reached on failure only
 def four(tmp_path: Path) -> Iterator[Lab]:
     with in_lab(tmp_path, "local", MORE) as lab:
         lab.environment |= {
-            "MESHNODE_APP": "tests.meshnode.optimisation.demos.app:app",
+            "MESHNODE_APP": "tests.meshnode.optimization.demos.app:app",
             "MESHNODE_WORKERS": "1",
             "DEMOS_DELAY_S": "0.05",
             "DEMOS_HOLD": str(tmp_path / "hold"),

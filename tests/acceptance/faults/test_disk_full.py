@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LARGE = "x" * 30_000
 

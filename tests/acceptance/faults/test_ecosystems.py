@@ -12,7 +12,7 @@ import pytest
 
 import meshnode
 from tests.e2e.conftest import Cluster, RunningNode, get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process information")
 

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from tests.e2e.conftest import Cluster, RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

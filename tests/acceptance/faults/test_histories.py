@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.conftest import PATIENCE_S
 from tests.netns.conftest import ADDRESS, NAMES, PORT, Lab
 from tests.simulation.raft.checker import Operation, is_linearizable
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(600)]
 

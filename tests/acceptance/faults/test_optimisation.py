@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from meshnode.evaluation.store import open_runs
+from meshnode.runs.store import open_runs
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 APP = "tests.e2e.lm_app:app"
 

@@ -23,7 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.e2e.conftest import ROOT, Cluster, RunningNode
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ALERTS = ROOT / "docker" / "prometheus" / "alerts.yml"
 DASHBOARD = ROOT / "docker" / "grafana" / "meshnode.json"

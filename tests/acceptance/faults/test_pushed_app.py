@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.conftest import Cluster, RunningNode
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 APP = """
 import time

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.evaluation.store import open_runs
 from meshnode.runs import KeptRun
-from tests.commands import COMMANDS
+from meshnode.runs.store import open_runs
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
-from tests.waiting import wait_until
+from tests.support.commands import COMMANDS
+from tests.support.waiting import wait_until
 
 APP = "tests.e2e.lm_app:app"
 COUNT = 120

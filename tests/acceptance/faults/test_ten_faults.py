@@ -21,7 +21,7 @@ from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
 from tests.e2e.relay import Relay, relay_to
-from tests.ports import free_base
+from tests.support.ports import free_base
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process control"),

@@ -24,8 +24,8 @@ from meshnode.evaluation.results import Progress
 from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode, get
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
-from tests.ports import free_base
-from tests.waiting import wait_until
+from tests.support.ports import free_base
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process control"),

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.commands import COMMANDS
-from tests.waiting import TURNS_S
+from tests.support.commands import COMMANDS
+from tests.support.waiting import TURNS_S
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import pytest
 
 from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
-from tests.ports import free_base
+from tests.support.ports import free_base
 
 
 async def test_cluster_prints_next_steps_and_shows_logs(meshnode: CommandLine) -> None:

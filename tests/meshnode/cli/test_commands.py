@@ -16,7 +16,7 @@ from meshnode.mesh import Member
 from meshnode.workers.deploy.reload import Reload, Reloaded
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import TOKEN, StandIn
-from tests.ports import free_base
+from tests.support.ports import free_base
 
 MEMBER = {
     "name": "node-a",

@@ -19,8 +19,8 @@ from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
 from tests.meshnode.cli.command import CommandLine, Outcome
-from tests.ports import free_base
-from tests.relay import TcpRelay
+from tests.support.ports import free_base
+from tests.support.relay import TcpRelay
 
 
 @asynccontextmanager

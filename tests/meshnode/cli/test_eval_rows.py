@@ -9,7 +9,7 @@ import pytest
 
 from meshnode.cli.evaluate.rows import EvalRowWriter
 from meshnode.errors import InvalidInput
-from tests.commands import COMMANDS, ROOT
+from tests.support.commands import COMMANDS, ROOT
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "=1+1", "bad\x00", "héé", "no")]
 

@@ -15,7 +15,7 @@ from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.mesh import Member, MemberState
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
-from tests.ports import free_base, silent_seed
+from tests.support.ports import free_base, silent_seed
 
 
 async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: CommandLine, tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from meshnode.evaluation.store import open_runs
-from meshnode.optimisation.history import load_trials
+from meshnode.optimization.history import load_trials
+from meshnode.runs.store import open_runs
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 

@@ -6,9 +6,9 @@ import msgspec
 from rich.console import Console
 
 from meshnode.cli.optimize.view import render
-from meshnode.optimisation.instruction_diff import diff_instructions
-from meshnode.optimisation.results import OptimisationProgress, TrialProgress
-from meshnode.optimisation.search_space import Candidate
+from meshnode.optimization.instruction_diff import diff_instructions
+from meshnode.optimization.results import OptimisationProgress, TrialProgress
+from meshnode.optimization.search_space import Candidate
 
 
 def lines_of(progress, width=80, height=23):

@@ -24,7 +24,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.host.node_registry import is_running, running
 from meshnode.errors import MeshError
 from tests.meshnode.cli.command import CommandLine
-from tests.ports import free_base, silent_seed
+from tests.support.ports import free_base, silent_seed
 
 APP = """
 import meshnode

@@ -11,8 +11,8 @@ import pytest
 from meshnode import Config, Node, variables_at
 from meshnode.core.host import node_registry
 from tests.meshnode.cli.command import CommandLine
-from tests.ports import free_base
-from tests.redis_server import RedisServer
+from tests.support.ports import free_base
+from tests.support.redis_server import RedisServer
 
 
 @pytest.fixture

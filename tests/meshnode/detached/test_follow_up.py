@@ -16,13 +16,13 @@ from meshnode.detached.stored_status import WaitClock
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.models.limits import budget_calendar
-from meshnode.optimisation.search_space import Range
+from meshnode.optimization.search_space import Range
 from meshnode.programs.app import load_app
 from meshnode.server.prometheus import exporter
 from tests.meshnode.detached.test_runs import EXAMPLES, Lab
 from tests.meshnode.detached.test_runs import lab as lab
 from tests.meshnode.models.stub import Stub, completion, whole
-from tests.waiting import until
+from tests.support.waiting import until
 
 OK = whole(200, b"ok")
 

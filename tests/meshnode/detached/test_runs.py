@@ -23,12 +23,12 @@ from meshnode.core.host.node_registry import LocalNode
 from meshnode.detached import inputs, ownership
 from meshnode.detached.api import RunHandle
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
-from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.store.pruning import prune
 from meshnode.node import listeners
-from meshnode.optimisation.search_space import Range
+from meshnode.optimization.search_space import Range
+from meshnode.runs.store import open_runs
+from meshnode.runs.store.pruning import prune
 from tests.meshnode.nodes import Nodes, sees_voters
-from tests.waiting import until
+from tests.support.waiting import until
 
 EXAMPLES = [{"n": n, "answer": str(n if n % 4 else -1)} for n in range(40)]
 

@@ -13,12 +13,12 @@ import msgspec
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import MeshTimeout, Overloaded, UnknownMethod, Unreachable
 from meshnode.evaluation import metrics
-from meshnode.evaluation.metric_arguments import Fields
+from meshnode.evaluation.metrics.arguments import Fields
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member, MemberChange, MemberState, Mesh
 from tests.meshnode.instant_state import InstantState
-from tests.waiting import TURNS_S
+from tests.support.waiting import TURNS_S
 
 Program = Callable[[dict[str, Any]], Any]
 Answer = Callable[[RunTask], Awaitable[TaskReply]]

@@ -3,9 +3,9 @@
 import pytest
 
 import meshnode
-from meshnode.evaluation.store.buffered_writer import Autosave
-from meshnode.evaluation.store.pruning import AUTOSAVED
 from meshnode.runs import load, newest
+from meshnode.runs.store.buffered_writer import Autosave
+from meshnode.runs.store.pruning import AUTOSAVED
 from tests.e2e.app import app
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]

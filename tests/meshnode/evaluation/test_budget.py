@@ -8,8 +8,8 @@ from typing import Any
 from meshnode.cli.runs.rows import format_spend
 from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.models.advertisements import GetOffers, NodeOffers, Offer
 from meshnode.models.limits.spend_records import SpendTotal
+from meshnode.models.routing.advertisements import GetOffers, NodeOffers, Offer
 
 
 async def report_for(*sums: SpendTotal) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import pytest
 import meshnode
 from meshnode.workers.jobs import Job, may_queue
 from meshnode.workers.protocol import Run, Task
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("large_runs", [1, 3])

@@ -27,9 +27,9 @@ from meshnode.evaluation.request import KIND, PreparedRun, run_settings
 from meshnode.evaluation.results import EvaluationResult, Progress, Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.evaluation.store import Runs, default_url, open_runs
-from meshnode.evaluation.store.runs import Finished, StorageError
 from meshnode.evaluation.stored_row import to_stored_row
+from meshnode.runs.store import Runs, default_url, open_runs
+from meshnode.runs.store.runs import Finished, StorageError
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, mesh_of, until
 
 ROOT = Path(__file__).parents[3]
@@ -201,7 +201,7 @@ COORDINATOR = textwrap.dedent(
     """
     import asyncio, os, sys
     from meshnode.evaluation.coordinator import evaluate
-    from meshnode.evaluation.store import open_runs
+    from meshnode.runs.store import open_runs
     from meshnode.core.serialization import pack, unpack
     from tests.meshnode.evaluation.mesh import as_mesh, mesh_of
 

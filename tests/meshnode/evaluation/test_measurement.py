@@ -14,12 +14,12 @@ import meshnode
 import meshnode.runs
 from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.metric_results import measure
-from meshnode.evaluation.rescoring import score_here
-from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.metrics.results import measure
+from meshnode.runs.rescoring import score_here
+from meshnode.runs.store import default_url, open_runs
 from tests.meshnode.evaluation.mesh import as_mesh, double, examples, mesh_of
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 EXAMPLES = [{"n": n, "answer": "yes"} for n in range(40)]
 

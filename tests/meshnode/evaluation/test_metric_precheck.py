@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.evaluation.metric_precheck import metric_mismatch, type_mismatch
+from meshnode.evaluation.metrics.precheck import metric_mismatch, type_mismatch
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnode.errors import UnknownMethod
-from meshnode.evaluation.answer_extraction import choice_of, number_of
-from meshnode.evaluation.metric_arguments import Fields
 from meshnode.evaluation.metrics import METRICS, choice, contains, exact, f1, find, number, score, semantic, semantic_by
+from meshnode.evaluation.metrics.answer_extraction import choice_of, number_of
+from meshnode.evaluation.metrics.arguments import Fields
 
 
 def pair(right: Any, predicted: Any) -> tuple[Fields, Fields]:

@@ -5,7 +5,7 @@ import pytest
 import meshnode
 from meshnode import EvaluateOptions, OptimizeOptions
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request
-from meshnode.optimisation.request import OptimisationRequest, optimisation_request
+from meshnode.optimization.request import OptimisationRequest, optimisation_request
 from tests.e2e.app import app, reverse
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]

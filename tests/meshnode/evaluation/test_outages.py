@@ -10,10 +10,10 @@ from meshnode.errors import MeshTimeout, Overloaded, RemoteError, UnknownMethod
 from meshnode.evaluation import outages
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.failures import is_infrastructure_failure
-from meshnode.models.advertisements import no_such_model
+from meshnode.models.routing.advertisements import no_such_model
 from meshnode.programs.tasks.result import TaskError
 from tests.meshnode.evaluation.mesh import Node, as_mesh, double, examples, mesh_of, rows
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def unavailable_for(numbers):

@@ -2,7 +2,7 @@
 
 from meshnode import runs
 from tests.meshnode.jobs.test_jobs import SECRET, lab, started  # noqa: F401 - fixture
-from tests.waiting import until
+from tests.support.waiting import until
 
 #: Reports like the observer, without the time that importing DSPy takes. The last report follows the gate.
 SCRIPT = """

@@ -15,7 +15,7 @@ from meshnode.detached import ownership
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs import job_secrets, parts
 from tests.meshnode.nodes import sees_voters
-from tests.waiting import until
+from tests.support.waiting import until
 
 SECRET = "tvly-4f9a8b7c6d5e4f3a"
 #: Reports its process id, and ends when the gate exists.

@@ -4,12 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnode.evaluation.store.copies import Delta, Part
 from meshnode.jobs import log as logs
 from meshnode.jobs import parts
 from meshnode.jobs.api import follow_log
 from meshnode.jobs.log import JobLog
 from meshnode.jobs.reader import JobReader
+from meshnode.runs.store.copies import Delta, Part
 
 SECRET = "correct horse 42"
 

@@ -11,7 +11,7 @@ from meshnode.server.gateway.replay import attempt_gateway
 from tests.meshnode.jobs.test_jobs import lab, log_of, started  # noqa: F401 - fixture
 from tests.meshnode.models.stub import Stub, silence
 from tests.meshnode.server.gateway.replay.conftest import sample
-from tests.waiting import until
+from tests.support.waiting import until
 
 #: Each prompt depends on the previous response and on an unseeded random number.
 CHAIN = """

@@ -11,7 +11,7 @@ import pytest
 from meshnode.jobs import process
 from meshnode.jobs.log import JobLog, Page
 from meshnode.jobs.process import Launch, run_command
-from tests.waiting import until
+from tests.support.waiting import until
 
 DAEMON = """
 import os, time

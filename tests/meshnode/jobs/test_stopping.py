@@ -14,7 +14,7 @@ from meshnode.server.gateway.replay import attempt_gateway
 from meshnode.server.routes.detached_runs import DetachedRunRoutes
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import started
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_a_cancelled_jobs_last_output_and_files_are_awaited(lab):

@@ -20,5 +20,5 @@ def seeded_jitter() -> Iterator[None]:
 @pytest.fixture
 def equal_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stop the routing clocks, so that a stall of this process makes no server look slow and no reported load old."""
-    for module in ("endpoint_statistics", "remote_endpoints"):
-        monkeypatch.setattr(f"meshnode.models.{module}.monotonic", lambda: 1.0)
+    for module in ("statistics", "remote"):
+        monkeypatch.setattr(f"meshnode.models.endpoints.{module}.monotonic", lambda: 1.0)

@@ -17,7 +17,7 @@ from meshnode.node import Node
 from meshnode.programs.app import load_app
 from meshnode.runs import load, newest
 from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write, completion, silence, whole
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROWS = [{"question": str(number), "answer": "hello"} for number in range(20)]
 

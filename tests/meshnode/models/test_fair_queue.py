@@ -18,7 +18,7 @@ from meshnode.models.request_types import Answer, Call, Origin
 from tests.meshnode.models.clock import run
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.models.test_mesh import mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def call(takes_s: float = 1.0, *, stream: bool = False, **origin: str) -> Call:

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from meshnode.errors import ConfigError, MeshTimeout, RemoteError, Unreachable
 from meshnode.models.http_client import HttpConnectionPool
 from tests.meshnode.models.stub import Stub, chunk, completion, events, raw, silence, whole
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

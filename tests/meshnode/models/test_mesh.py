@@ -15,12 +15,13 @@ import pytest
 import meshnode
 from meshnode.core.config.node import Config
 from meshnode.errors import ConfigError, InvalidInput, MeshTimeout, RemoteError, UnknownMethod
-from meshnode.models import discovery, service
+from meshnode.models import service
+from meshnode.models.endpoints import discovery
 from meshnode.models.request_types import Call
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from tests.meshnode.models.stub import Stub, chat_handler, completion, events, silence, streamed, whole
-from tests.waiting import TURNS_S, until
+from tests.support.waiting import TURNS_S, until
 
 BODY = json.dumps({"model": "small", "messages": [{"role": "user", "content": "hi"}], "new_field": [1, 2]}).encode()
 CALL = Call("small", "chat", BODY)
@@ -168,7 +169,7 @@ async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() ->
 async def test_recovered_server_gets_traffic_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshnode.models.endpoints.PROBE_DELAY_S", 0.05)
+    monkeypatch.setattr("meshnode.models.endpoints.local.PROBE_DELAY_S", 0.05)
     async with (
         Stub(completion("a")) as one,
         Stub(completion("b")) as two,

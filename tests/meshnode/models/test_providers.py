@@ -12,7 +12,7 @@ import pytest
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import SseParser, data_of
 from meshnode.errors import InvalidInput, RemoteError
-from meshnode.models.api_fallback import backend_of
+from meshnode.models.endpoints.api_fallback import backend_of
 from meshnode.models.providers import provider_of
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage, UsageDetails
 from tests.meshnode.models.stub import (

@@ -11,11 +11,13 @@ import pytest
 from meshnode.core.config.controllers import ControllerSettings
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import MeshError, Unreachable
-from meshnode.models import endpoint_statistics, endpoints, model_groups, server_pool
-from meshnode.models.endpoints import Endpoint
-from meshnode.models.model_groups import ModelGroup
-from meshnode.models.prefix_balancer import PrefixBalancer
+from meshnode.models.endpoints import local as endpoints
+from meshnode.models.endpoints import statistics as endpoint_statistics
+from meshnode.models.endpoints.local import Endpoint
 from meshnode.models.request_types import Answer, Call, Usage
+from meshnode.models.routing import model_groups, server_pool
+from meshnode.models.routing.model_groups import ModelGroup
+from meshnode.models.routing.prefix_balancer import PrefixBalancer
 from meshnode.node.controllers import model_bindings
 from meshnode.node.controllers.decision_log import DecisionLog
 from meshnode.node.controllers.engine import TuningEngine

@@ -9,9 +9,9 @@ import pytest
 
 from meshnode.core.config.node import Config
 from meshnode.node import Node
-from tests.lazy import openai
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, completion
-from tests.waiting import until
+from tests.support.lazy import openai
+from tests.support.waiting import until
 
 PLACES = 2
 CALLS = 32

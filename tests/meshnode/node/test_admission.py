@@ -9,14 +9,14 @@ import pytest
 import meshnode
 from meshnode.core.serialization import pack, unpack
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.models.remote_endpoints import ModelRequest
+from meshnode.models.endpoints.remote import ModelRequest
 from meshnode.models.request_types import Call
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import Nodes
-from tests.ports import free_base
-from tests.waiting import until
+from tests.support.ports import free_base
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 import meshnode
 from channels.thread_priority import is_io_thread, threads
 from meshnode.node.blocking_client import BlockingMesh
-from tests.ports import silent_seed
+from tests.support.ports import silent_seed
 
 
 def interrupt_after(moment: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,9 @@ from meshnode.cluster.security.certificates import CERTIFICATE_FILE
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.core.node_identity import load_identity
 from meshnode.server.prometheus import exporter
-from tests.certificates import write_certificate
 from tests.meshnode.cluster.security.parts import new_authority
-from tests.waiting import until
+from tests.support.certificates import write_certificate
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(

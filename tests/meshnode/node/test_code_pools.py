@@ -9,7 +9,7 @@ from meshnode.node import code_pools
 from meshnode.node.code_pools import CodePools, Workers
 from meshnode.programs.app import App
 from meshnode.workers.pool import ThreadPool
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

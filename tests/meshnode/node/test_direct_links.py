@@ -18,7 +18,7 @@ from meshnode.node.direct_links import LinkNegotiator
 from meshnode.state.replication.messages import LocateLeader
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

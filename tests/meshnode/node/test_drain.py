@@ -11,10 +11,10 @@ import pytest
 
 import meshnode
 from meshnode.node.drain import drain_timeout_s
-from tests.commands import ROOT
 from tests.meshnode.models.stub import Stub, streamed
 from tests.meshnode.nodes import Nodes
-from tests.waiting import TURNS_S, until
+from tests.support.commands import ROOT
+from tests.support.waiting import TURNS_S, until
 
 
 @pytest.fixture

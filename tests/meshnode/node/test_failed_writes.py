@@ -10,15 +10,15 @@ import pytest
 from meshnode.cli.doctor.command import _check_component
 from meshnode.core.host import failed_writes
 from meshnode.errors import AppError, StorageError
-from meshnode.evaluation.store import buffered_writer, open_runs
-from meshnode.evaluation.store.pruning import prune
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.request_types import Origin, Usage
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from meshnode.runs import load, newest
+from meshnode.runs.store import buffered_writer, open_runs
+from meshnode.runs.store.pruning import prune
 from meshnode.workers.deploy.installer import _Uv
 from tests.e2e.app import app
-from tests.waiting import until
+from tests.support.waiting import until
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
 

@@ -16,8 +16,8 @@ from meshnode.errors import JoinError
 from meshnode.node import former_mesh, reconnect
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes, crash
-from tests.ports import free_base
-from tests.waiting import until
+from tests.support.ports import free_base
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

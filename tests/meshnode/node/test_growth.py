@@ -10,7 +10,7 @@ import meshnode
 from meshnode.evaluation.results import Row
 from meshnode.mesh import Member, MemberChange
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_all_membership_watches_are_consumed(nodes: Nodes) -> None:

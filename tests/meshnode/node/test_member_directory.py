@@ -8,10 +8,10 @@ import pytest
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member, MemberChange, MemberState
 from meshnode.node.member_directory import MAX_CHANGES_PER_MEMBER, MemberDirectory
-from meshnode.optimisation.demos.vote_message import VoteMessage
+from meshnode.optimization.demos.vote_message import VoteMessage
 from meshnode.programs.tasks.tool_calls import CallTool
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def member(node_id: str, name: str, state: MemberState = "alive", incarnation: int = 0) -> Member:

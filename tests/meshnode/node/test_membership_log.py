@@ -10,7 +10,7 @@ from meshnode.mesh import Member, MemberChange, MemberState, Role
 from meshnode.node import membership_log
 from meshnode.node.membership_log import MembershipLog
 from tests.meshnode.nodes import Nodes, crash
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def member(name: str, state: MemberState = "alive", *, role: Role = "node", since: int = 1) -> Member:

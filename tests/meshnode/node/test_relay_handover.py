@@ -14,7 +14,7 @@ from meshnode.errors import UnknownMethod
 from meshnode.node.relay_handover import ExpireLink
 from tests.meshnode.cluster.relay.test_outbound_only import all_alive, request
 from tests.meshnode.nodes import Nodes
-from tests.waiting import TURNS_S, until
+from tests.support.waiting import TURNS_S, until
 
 
 class Site:

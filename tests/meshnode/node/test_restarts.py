@@ -11,8 +11,8 @@ import pytest
 from meshnode.core.node_identity import PEERS_FILE
 from meshnode.node import reconnect
 from tests.meshnode.nodes import Nodes, sees_voters
-from tests.ports import free_base
-from tests.waiting import until
+from tests.support.ports import free_base
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 
 import meshnode
 from tests.meshnode.nodes import Nodes
-from tests.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.redis_server import RedisServer
+from tests.support.waiting import until
 
 
 def app_with_a_strategy() -> meshnode.App:

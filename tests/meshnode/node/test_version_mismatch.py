@@ -11,7 +11,7 @@ import meshnode
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.programs.app import load_app
 from meshnode.workers.deploy.reload import Reload
-from tests.waiting import until
+from tests.support.waiting import until
 
 APP = """
 import meshnode

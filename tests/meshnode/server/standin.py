@@ -13,8 +13,8 @@ from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.node.controllers.routes import AdviceRoutes
-from meshnode.optimisation.demos.select import GetRecentRounds
-from meshnode.optimisation.promotion import Programs
+from meshnode.optimization.demos.select import GetRecentRounds
+from meshnode.optimization.promotion import Programs
 from meshnode.server.app import build
 from meshnode.server.http_server import HttpServer, listen
 from meshnode.state.variables import Variables

@@ -18,7 +18,7 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 
 from meshnode.errors import ConfigError
-from meshnode.evaluation.store import open_runs
+from meshnode.runs.store import open_runs
 from meshnode.server.access_control import AccessControl
 from meshnode.server.app import _AdmissionControl, build
 from meshnode.server.http_server import HttpServer, listen
@@ -26,7 +26,7 @@ from meshnode.server.routes import evaluate
 from meshnode.state.wal import StorageFull
 from meshnode.usage import Use
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
-from tests.waiting import until
+from tests.support.waiting import until
 
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 

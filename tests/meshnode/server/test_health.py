@@ -13,7 +13,7 @@ from meshnode import Config, Node
 from meshnode.programs.app import load_app
 from meshnode.server.health import SLOW_SYNC_S, state_health
 from tests.meshnode.models.stub import Stub, chat_handler
-from tests.ports import free_base
+from tests.support.ports import free_base
 
 DISK = {"sync": {"max_s": 0.01}, "sync_age_s": 0.0, "failed": None}
 

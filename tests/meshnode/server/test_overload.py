@@ -21,8 +21,8 @@ from meshnode.server.gateway.app import ModelGateway
 from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.http_server import HttpServer, listen
 from meshnode.server.tls import load_tls
-from tests.certificates import write_certificate
 from tests.meshnode.server.standin import TOKEN, StandIn
+from tests.support.certificates import write_certificate
 
 KEY = "made-up-key-for-overload-tests"
 CONNECTIONS, MODEL_REQUESTS, API_REQUESTS = 24, 20, 3

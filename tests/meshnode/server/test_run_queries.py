@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
-from meshnode.evaluation.store import open_runs
 from meshnode.evaluation.stored_row import to_finished
+from meshnode.runs.store import open_runs
 from meshnode.server import run_queries
 
 

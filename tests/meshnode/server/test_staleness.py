@@ -13,7 +13,7 @@ from meshnode.core.host.node_registry import registered
 from meshnode.errors import Unreachable
 from meshnode.server import mesh_runs
 from tests.meshnode.nodes import Nodes, sees_voters
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_spend_and_run_lookups_report_the_outage(

@@ -12,7 +12,7 @@ from meshnode import Config, Node, runs
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host.node_registry import CA_VARIABLE, find, registered
 from meshnode.errors import ConfigError, InvalidInput, Unreachable
-from tests.certificates import write_certificate
+from tests.support.certificates import write_certificate
 
 
 def test_unusable_files_stop_startup_with_one_line(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from meshnode.node.blocking_client import BlockingMesh
 from meshnode.state import sessions
 from meshnode.state.sessions import key_of
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_session_variables_are_removed_on_all_nodes(nodes: Nodes) -> None:

@@ -10,7 +10,7 @@ from meshnode import App, Config, InvalidInput, Node
 from meshnode.state.variable_declarations import declare
 from meshnode.state.variables import Variables
 from tests.meshnode.instant_state import InstantState
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

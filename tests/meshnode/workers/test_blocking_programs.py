@@ -12,7 +12,7 @@ from meshnode.errors import MeshTimeout, WorkerCrashed
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.pool import WorkerPool
 from tests.meshnode.workers.conftest import answer, task
-from tests.waiting import until
+from tests.support.waiting import until
 
 APP = """
 import asyncio, meshnode, os, re, time

@@ -13,7 +13,7 @@ from meshnode.errors import Closed, Overloaded
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.protocol import Task
 from tests.meshnode.workers.conftest import answer, out_of_time, task
-from tests.waiting import until
+from tests.support.waiting import until
 
 # An interrupt may come while a thread reads source for a traceback; Python then closes the file a moment later.
 pytestmark = pytest.mark.filterwarnings(

@@ -29,7 +29,7 @@ from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import Hello, Stuck, encode
 from tests.meshnode.workers.conftest import LIMITS, answer, task
 from tests.meshnode.workers.crowd import app
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 

@@ -14,7 +14,7 @@ from meshnode.workers.protocol import Cancel, Done, FromWorker, Run, TimedOut
 from meshnode.workers.runner import Runner
 from tests.meshnode.workers.conftest import task
 from tests.meshnode.workers.crowd import app
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Worker:

@@ -17,7 +17,7 @@ from meshnode.workers.pool import WorkerPool
 from meshnode.workers.process_stats import WorkerProcessStats
 from meshnode.workers.protocol import Done, Failed, FromWorker, Ready, Run, Stop, Stuck, TimedOut, ToWorker
 from tests.meshnode.workers.conftest import task
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Puppet:

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from meshnode.workers.threads import Interrupted, Threads
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

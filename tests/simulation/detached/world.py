@@ -21,9 +21,9 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import RunOwnership
 from meshnode.detached.placement import Placement
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, OutcomeUnknown, StorageError
-from meshnode.evaluation.store.copies import Delta, Part, StoreInfo
-from meshnode.evaluation.store.runs import Finished
 from meshnode.mesh import Member
+from meshnode.runs.store.copies import Delta, Part, StoreInfo
+from meshnode.runs.store.runs import Finished
 from tests.simulation.replication.loop import VirtualLoop, run
 
 RUN = "run"

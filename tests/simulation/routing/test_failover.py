@@ -19,16 +19,19 @@ import pytest
 from channels.rng import chance
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import MeshError, RemoteError, UnknownMethod, Unreachable
-from meshnode.models import endpoint_statistics, endpoints, model_groups, routing, server_pool
-from meshnode.models.advertisements import Offer
-from meshnode.models.dispatch import ModelDispatcher
-from meshnode.models.endpoints import Endpoint
+from meshnode.models.endpoints import local as endpoints
+from meshnode.models.endpoints import statistics as endpoint_statistics
+from meshnode.models.endpoints.local import Endpoint
 from meshnode.models.http_client import UpstreamResponse
-from meshnode.models.model_groups import ModelGroup
-from meshnode.models.prefix_balancer import PrefixBalancer
 from meshnode.models.providers.http_responses import buffered_response
 from meshnode.models.request_types import Answer, Call, Origin
-from meshnode.models.server_pool import ServerPool
+from meshnode.models.routing import load_balancer as routing
+from meshnode.models.routing import model_groups, server_pool
+from meshnode.models.routing.advertisements import Offer
+from meshnode.models.routing.dispatch import ModelDispatcher
+from meshnode.models.routing.model_groups import ModelGroup
+from meshnode.models.routing.prefix_balancer import PrefixBalancer
+from meshnode.models.routing.server_pool import ServerPool
 from tests.meshnode.models.clock import run
 
 SEEDS = range(min(500, int(os.environ.get("SEEDS", "4"))))

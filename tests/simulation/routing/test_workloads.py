@@ -13,10 +13,10 @@ import pytest
 
 from benchmarks.models import prefix_cache
 from benchmarks.models.prefix_cache import CachingServer, Messages, few_shot_requests, instruction_requests
-from meshnode.models.advertisements import Offer
-from meshnode.models.prefix_balancer import PrefixBalancer
-from meshnode.models.prompt_prefixes import prompt_of
 from meshnode.models.request_types import Answer, Call, Origin
+from meshnode.models.routing.advertisements import Offer
+from meshnode.models.routing.prefix_balancer import PrefixBalancer
+from meshnode.models.routing.prompt_prefixes import prompt_of
 from tests.meshnode.models.clock import run
 
 SEEDS = range(min(100, int(os.environ.get("SEEDS", "2"))))

@@ -7,7 +7,7 @@ from enum import Enum, auto
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import Answer
-from meshnode.models.verdicts import Verdict, verdict_of
+from meshnode.models.responses.verdicts import Verdict, verdict_of
 
 
 class Remedy(Enum):

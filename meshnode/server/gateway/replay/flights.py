@@ -7,7 +7,7 @@ import asyncio
 from meshnode.core.sse import SseParser
 from meshnode.errors import MeshError
 from meshnode.models.request_types import Answer
-from meshnode.models.response_status import StreamStatus
+from meshnode.models.responses.status import StreamStatus
 from meshnode.server.gateway.replay.rows import RequestKey
 
 

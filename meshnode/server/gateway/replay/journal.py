@@ -9,9 +9,9 @@ from collections import Counter, deque
 from msgspec.structs import replace
 
 from meshnode.errors import MeshError, StorageError
-from meshnode.evaluation.store.copies import Delta
-from meshnode.evaluation.store.runs import Finished, Scored
 from meshnode.jobs.attempt import Attempt
+from meshnode.runs.store.copies import Delta
+from meshnode.runs.store.runs import Finished, Scored
 
 PAGE_ROWS = 5000
 BATCH_BYTES = 4 << 20

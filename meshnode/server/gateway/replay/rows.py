@@ -25,10 +25,10 @@ from meshnode.core.sse import read_data
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
 from meshnode.evaluation.results import Row
-from meshnode.evaluation.store.runs import Finished
 from meshnode.evaluation.stored_row import packed_values, to_finished
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.programs.tasks.result import TaskError
+from meshnode.runs.store.runs import Finished
 from meshnode.usage import Use
 
 CACHED = b"cache "  # starts the caller of a request whose response the client will cache

@@ -9,7 +9,7 @@ import pytest
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.errors import JoinError
 from tests.meshnode.nodes import Nodes
-from tests.ports import free_base
+from tests.support.ports import free_base
 
 
 @pytest.mark.parametrize("keyed", [True, False])

@@ -32,8 +32,8 @@ from meshnode.cluster.security.keyring import KeyRing
 from meshnode.errors import ConfigError, InvalidInput, JoinError, TooLarge
 from meshnode.mesh import Caller
 from tests.meshnode.cluster.membership.mesh import Mesh
-from tests.ports import free_base, silent_seed
-from tests.waiting import until
+from tests.support.ports import free_base, silent_seed
+from tests.support.waiting import until
 
 
 async def test_five_nodes_that_know_one_seed_converge() -> None:

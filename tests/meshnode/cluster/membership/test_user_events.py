@@ -11,8 +11,8 @@ import pytest
 
 from meshnode.errors import JoinError, Overloaded, TooLarge
 from tests.meshnode.cluster.membership.mesh import Mesh
-from tests.ports import free_base, silent_seed
-from tests.waiting import until
+from tests.support.ports import free_base, silent_seed
+from tests.support.waiting import until
 
 
 async def test_every_member_receives_an_event_once() -> None:

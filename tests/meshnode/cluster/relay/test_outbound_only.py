@@ -16,8 +16,8 @@ from meshnode.cluster.relay.routes import relay_of
 from meshnode.errors import ConfigError, JoinError
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
-from tests.relay import TcpRelay
-from tests.waiting import until
+from tests.support.relay import TcpRelay
+from tests.support.waiting import until
 
 
 @pytest.fixture

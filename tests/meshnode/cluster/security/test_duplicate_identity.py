@@ -11,7 +11,7 @@ from meshnode import Node
 from meshnode.core.node_identity import load_identity
 from meshnode.errors import JoinError, Unreachable
 from tests.meshnode.cluster.security.conftest import Nodes, states
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("keyed", [True, False])

@@ -25,8 +25,8 @@ from meshnode.core.node_identity import load_identity
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 from tests.meshnode.cluster.security.conftest import Nodes, membership, new_key_file, states, statistics
 from tests.meshnode.cluster.security.parts import certify, new_authority
-from tests.ports import free_base
-from tests.waiting import until
+from tests.support.ports import free_base
+from tests.support.waiting import until
 
 
 def channel_statistics(node: Node) -> dict[str, Any]:

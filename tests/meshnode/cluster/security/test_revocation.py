@@ -12,7 +12,7 @@ from meshnode.core.node_identity import load_identity
 from meshnode.errors import ConfigError, JoinError, StorageError
 from tests.meshnode.cluster.security.parts import certify, new_authority
 from tests.meshnode.cluster.security.test_claim_signing import Someone
-from tests.waiting import until
+from tests.support.waiting import until
 
 CA = new_authority()
 

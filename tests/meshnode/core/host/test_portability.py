@@ -20,12 +20,12 @@ ROOT = Path(__file__).parents[4]
 FULL_SYNC = 51  # F_FULLFSYNC on macOS
 
 FALLBACKS = """
-import tests.without_linux
+import tests.support.without_linux
 import os, subprocess, sys
 from pathlib import Path
 import psutil
 from meshnode.core.host import file_descriptors, host_traits, node_registry, system_info
-from meshnode.evaluation.store import filesystem_type
+from meshnode.runs.store import filesystem_type
 from meshnode.workers import process_stats, process_tree
 
 assert not Path("/proc/self/stat").exists()

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from meshnode.core.node_identity import load_identity
-from meshnode.evaluation.store import open_runs
 from meshnode.models.limits.spend_database import SpendDatabase
+from meshnode.runs.store import open_runs
 
 
 @pytest.fixture(autouse=True)

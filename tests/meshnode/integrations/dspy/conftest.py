@@ -24,8 +24,8 @@ import meshnode
 from meshnode.integrations.dspy.forward_scheduler import LIMITS, ForwardScheduler
 from tests.e2e.conftest import ROOT, Cluster, RunningNode
 from tests.meshnode.integrations.dspy.model import Model
-from tests.ports import HOST, free_base
-from tests.waiting import wait_until
+from tests.support.ports import HOST, free_base
+from tests.support.waiting import wait_until
 
 # A busy machine must not trigger hedging or local fallback, because tests count model requests.
 (ForwardScheduler.__init__.__kwdefaults__ or {})["limits"] = dataclasses.replace(

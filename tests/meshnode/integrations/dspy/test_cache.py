@@ -25,7 +25,7 @@ from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy import app as programs
 from tests.meshnode.integrations.dspy.conftest import a_model, told_by
 from tests.meshnode.integrations.dspy.model import Model
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

@@ -16,14 +16,14 @@ import meshnode
 from meshnode.integrations.dspy import demos as on_a_worker
 from meshnode.integrations.dspy.worker import ServedProgram, adapt
 from meshnode.models.cache import TAG
-from meshnode.optimisation.demos import RoundProgress, of_proof
-from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
+from meshnode.optimization.demos import RoundProgress, of_proof
+from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.app import app, said_something
 from tests.meshnode.integrations.dspy.conftest import a_model, all_at_work, exact, examples, launch_node
 from tests.meshnode.integrations.dspy.model import Model
 from tests.meshnode.integrations.dspy.test_optimizers import rows
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]
 

@@ -12,7 +12,7 @@ import pytest
 import meshnode
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.model import Model
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

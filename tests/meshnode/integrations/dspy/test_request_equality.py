@@ -13,7 +13,7 @@ import pytest
 import meshnode
 from meshnode.core.config.models import ModelSettings
 from meshnode.integrations.dspy_upstream import plain_name
-from meshnode.models.upstream_identity import upstream_of
+from meshnode.models.routing.upstream_identity import upstream_of
 from tests.meshnode.integrations.dspy.vendor import Vendor
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]

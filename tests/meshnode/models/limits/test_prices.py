@@ -11,7 +11,7 @@ import pytest
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
 from meshnode.models.limits.prices import price_of
-from meshnode.models.token_usage import usage_in
+from meshnode.models.responses.token_usage import usage_in
 
 CHAT = {"prompt_tokens": 300_000, "completion_tokens": 1000}
 TOKENS = {"input_tokens": 1000, "output_tokens": 100}

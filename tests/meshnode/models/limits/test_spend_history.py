@@ -16,7 +16,7 @@ from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.models.limits.spend_rollup import roll_up, store_hourly, store_monthly
 from meshnode.models.request_types import Origin, Usage
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 NOW = int(time.time() // 3600)
 YEAR = range(NOW - 365 * 24, NOW, 37)

@@ -12,7 +12,7 @@ from meshnode.models.limits import service
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.models.test_limits import call
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(

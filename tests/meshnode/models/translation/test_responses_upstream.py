@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from meshnode.errors import InvalidInput, RemoteError
+from tests.meshnode.models.endpoints.test_profile import endpoint, rejection
 from tests.meshnode.models.stub import StubHandler, completion, events, whole
-from tests.meshnode.models.test_endpoint_profile import endpoint, rejection
 from tests.meshnode.models.test_providers import TOOL, call, read_events
 
 REASONING = {"type": "reasoning", "id": "rs_1", "summary": [], "encrypted_content": "sealed"}

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from meshnode.errors import RemoteError
-from tests.lazy import anthropic, openai
 from tests.meshnode.models.stub import Stub, chunk, events, whole
 from tests.meshnode.models.test_providers import MESSAGE, call, endpoint, only_chat
+from tests.support.lazy import anthropic, openai
 
 
 def delta(**fields):

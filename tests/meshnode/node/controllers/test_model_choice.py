@@ -16,13 +16,13 @@ import pytest
 import meshnode
 from meshnode.core.config.models import checked
 from meshnode.errors import ConfigError, UnknownMethod
-from meshnode.models import model_groups
+from meshnode.models.routing import model_groups
 from meshnode.node.controllers import model_bindings
 from meshnode.node.controllers.model_choice import ModelChoiceController, fact
 from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 from tests.meshnode.models.stub import RecordedRequest, Stub, completion, whole
 from tests.meshnode.models.test_mesh import mesh
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def facts(**models: tuple[float, float, float | None]) -> dict[str, float]:

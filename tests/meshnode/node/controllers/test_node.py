@@ -9,7 +9,7 @@ import httpx
 
 import meshnode
 from meshnode.node.controllers.worker_count import BUSY, THREADS, WAITING
-from tests.waiting import TURNS_S, until
+from tests.support.waiting import TURNS_S, until
 
 
 class Page:

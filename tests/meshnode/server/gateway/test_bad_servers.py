@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lazy import anthropic, openai
 from tests.meshnode.models.stub import StubHandler, chunk, events, raw, silence, whole
 from tests.meshnode.server.gateway.conftest import SPARE_MODELS, Served
 from tests.meshnode.server.gateway.vendors import STREAMED_MESSAGE, TEXT, named, vendor_response
+from tests.support.lazy import anthropic, openai
 
 MESSAGES = [{"role": "user", "content": "Say hello."}]
 HTML = {"content-type": "text/html"}

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lazy import anthropic, openai
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.vendors import TEXT, WORDS
+from tests.support.lazy import anthropic, openai
 
 MESSAGES = [{"role": "user", "content": "Say hello."}]
 

@@ -12,7 +12,7 @@ import pytest
 
 from meshnode import Config, Node
 from meshnode.core.host.node_registry import registered
-from meshnode.models.advertisements import Offer
+from meshnode.models.routing.advertisements import Offer
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chunk, events, whole
 from tests.meshnode.server.gateway.conftest import Served

@@ -12,12 +12,12 @@ from consensus.machines.ledger import NANO, Rules
 from meshnode import Config, Node
 from meshnode.core.host.node_registry import registered
 from meshnode.errors import InvalidInput
-from meshnode.models.advertisements import Offer
+from meshnode.models.routing.advertisements import Offer
 from meshnode.server.routes.limits import reject_model_group
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_set_list_and_remove_a_limit(meshnode: CommandLine, served: Served) -> None:

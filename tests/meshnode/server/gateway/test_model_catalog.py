@@ -10,9 +10,9 @@ import pytest
 from meshnode import Config
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node import Node
-from tests.lazy import openai
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, events, whole
-from tests.waiting import until
+from tests.support.lazy import openai
+from tests.support.waiting import until
 
 QUEUED = {"id": "resp_1", "object": "response", "status": "queued", "output": []}
 

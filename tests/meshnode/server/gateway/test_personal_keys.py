@@ -21,7 +21,7 @@ from meshnode.server.gateway import api_key
 from meshnode.server.gateway.authentication import new_personal_key
 from tests.meshnode.models.stub import Stub, completion, events, whole
 from tests.meshnode.nodes import Nodes, sees_voters
-from tests.waiting import until
+from tests.support.waiting import until
 
 SHARED = "base64/style+key/with=slashes/"
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "hi"}]}

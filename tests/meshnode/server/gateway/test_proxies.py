@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from meshnode.models.gateway_address import past_proxies
-from tests.lazy import openai
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.vendors import TEXT
+from tests.support.lazy import openai
 
 
 @pytest.fixture(autouse=True)

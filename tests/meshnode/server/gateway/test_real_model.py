@@ -17,8 +17,8 @@ from meshnode import Config, Node
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.blocking_client import BlockingMesh
 from tests.e2e.conftest import ROOT
-from tests.lazy import anthropic, openai
-from tests.waiting import until, wait_until
+from tests.support.lazy import anthropic, openai
+from tests.support.waiting import until, wait_until
 
 KEY = "the-servers-own-key"
 MESSAGES = [{"role": "user", "content": "Write one sentence about the sea."}]

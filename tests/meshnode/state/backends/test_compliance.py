@@ -13,7 +13,7 @@ import meshnode
 from meshnode.state.variables import VariableChange, Variables, Watch
 from tests.meshnode.state.backends.conftest import User
 from tests.simulation.raft.checker import Operation, is_linearizable
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 TIMEOUT_S = 60.0

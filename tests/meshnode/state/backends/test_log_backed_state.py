@@ -14,7 +14,7 @@ from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.backends.log_protocol import BackendSnapshot, BackendUnavailable, Log, LogPage, LogPosition
 from meshnode.state.backends.memory import MemoryLog
 from meshnode.state.variables import Variables
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Link(Log):

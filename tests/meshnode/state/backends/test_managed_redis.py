@@ -4,8 +4,8 @@ import pytest
 
 import meshnode
 from tests.meshnode.state.backends.opening import open_until_it_fails_with
-from tests.ports import free_base
-from tests.redis_server import RedisServer, need_redis
+from tests.support.ports import free_base
+from tests.support.redis_server import RedisServer, need_redis
 
 ADMIN = ("ROLE", "INFO", "CLIENT", "CONFIG", "SCRIPT", "HELLO", "COMMAND", "TIME", "WAIT")
 USER = ("--user", "default", "on", "nopass", "~*", "+@all")

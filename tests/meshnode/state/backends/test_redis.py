@@ -20,10 +20,10 @@ from meshnode.state.backends import log_backed_state as states
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.variables import Variables
 from tests.meshnode.state.backends.opening import open_until_it_fails_with
-from tests.redis_server import RedisServer
-from tests.relay import TcpRelay
 from tests.simulation.raft.checker import Operation, is_linearizable
-from tests.waiting import until
+from tests.support.redis_server import RedisServer
+from tests.support.relay import TcpRelay
+from tests.support.waiting import until
 
 Open = Callable[..., Awaitable[Variables]]
 
@@ -135,7 +135,7 @@ async def test_flushed_data_is_restored_and_logged(own_redis: RedisServer, conne
 
 
 async def test_a_server_without_persistence_gets_its_variables_back(tmp_path: Path, connect: Open) -> None:
-    from tests.redis_server import need_redis
+    from tests.support.redis_server import need_redis
 
     need_redis()
     server = RedisServer(tmp_path, "--appendonly", "no").start()

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 import meshnode
-from tests.certificates import write_certificate
 from tests.meshnode.state.backends.opening import open_until_it_fails_with
-from tests.ports import free_base
-from tests.redis_server import RedisServer, need_redis
+from tests.support.certificates import write_certificate
+from tests.support.ports import free_base
+from tests.support.redis_server import RedisServer, need_redis
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from consensus.raft import Settings
 from meshnode.state.replication import replica
 from tests.meshnode.nodes import Nodes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_the_next_leader_is_elected_without_waiting_out_the_timeout(

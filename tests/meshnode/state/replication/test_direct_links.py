@@ -14,7 +14,7 @@ from channels.framed_tcp import FramedConnection
 from meshnode.node import direct_links
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes, writing
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

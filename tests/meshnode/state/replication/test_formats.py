@@ -12,7 +12,7 @@ from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.node import listeners
 from meshnode.recovery import Reason
 from tests.meshnode.nodes import Nodes, sees_voters
-from tests.waiting import until
+from tests.support.waiting import until
 
 LIMIT = Limit("model gpt", Rules(requests=10))  # needs format 3
 ADD_KEY = AddKey(ApiKey("alice", bytes(32)))  # needs format 4

@@ -12,8 +12,8 @@ import meshnode
 from meshnode.errors import ConfigError, JoinError
 from meshnode.state.replication.service import Replication
 from tests.meshnode.nodes import crash
-from tests.ports import free_base
-from tests.waiting import until
+from tests.support.ports import free_base
+from tests.support.waiting import until
 
 
 def make(name: str, **settings: Any) -> meshnode.Node:

@@ -11,7 +11,7 @@ from meshnode.errors import NoLeader, OutcomeUnknown
 from meshnode.mesh import Member, MemberState
 from meshnode.state.replication.quorum_diagnosis import NAMES_FILE, QuorumDiagnosis
 from tests.meshnode.nodes import Nodes, crash
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def members(states: dict[str, MemberState], **traits: Any) -> list[Member]:

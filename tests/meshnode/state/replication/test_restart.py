@@ -21,8 +21,8 @@ from meshnode.state.replication.commit_hint import CommitHintFile
 from meshnode.state.replication.restart import _enforced_state
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import PATIENCE_S, Nodes
-from tests.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.redis_server import RedisServer
+from tests.support.waiting import until
 
 
 def reading_app(*, declares: bool = True) -> meshnode.App:

@@ -20,7 +20,7 @@ from meshnode.state.replication import replica as replica_module
 from meshnode.state.replication.messages import Propose, RaftAdminRequest
 from meshnode.state.replication.replica import Replica
 from tests.meshnode.nodes import PATIENCE_S, Nodes, crash, sees_voters, writing
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def is_out(gone: meshnode.Node, at: meshnode.Node) -> None:

@@ -12,7 +12,7 @@ from meshnode.node import listeners
 from meshnode.server.prometheus import exporter
 from meshnode.state.replication.messages import RaftAdminRequest
 from tests.meshnode.nodes import Nodes, sees_voters
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def reasons(node: meshnode.Node) -> dict[str, tuple[bool, str]]:

@@ -18,7 +18,7 @@ from consensus.raft.configuration import Configuration
 from meshnode.state.wal.errors import DirectoryUnusable
 from meshnode.state.wal.inspection import LogDumpLine, describe, inspect
 from meshnode.state.wal.log import open_log
-from tests.commands import COMMANDS, ROOT
+from tests.support.commands import COMMANDS, ROOT
 
 CONFIGURATION = messages.configuration_entry(1, Configuration()).data
 

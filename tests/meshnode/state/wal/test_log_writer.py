@@ -15,7 +15,7 @@ import pytest
 from meshnode.state.wal.disk import OsDisk
 from meshnode.state.wal.errors import StorageError
 from meshnode.state.wal.log import open_log
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_entries_appended_while_the_log_closes_are_written(tmp_path: Path) -> None:

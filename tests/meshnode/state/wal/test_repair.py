@@ -18,7 +18,7 @@ from meshnode.core.node_identity import load_identity, save_mesh_id
 from meshnode.state.wal import LogDamaged, open_or_repair
 from meshnode.state.wal.raft_store import open_raft_store
 from meshnode.state.wal.repair import repair, salvage_state
-from tests.commands import COMMANDS, ROOT
+from tests.support.commands import COMMANDS, ROOT
 
 THREE = Configuration(("a", "b", "c"))
 

@@ -13,7 +13,7 @@ from meshnode.errors import AppError, MeshError
 from meshnode.node.blocking_client import BlockingMesh
 from meshnode.programs.app import load_app
 from meshnode.workers.deploy.reload import reload
-from tests.waiting import until
+from tests.support.waiting import until
 
 APP = """
 import os, time

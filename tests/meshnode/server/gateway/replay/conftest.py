@@ -20,11 +20,11 @@ from consensus.machines.runs import Copy, RunRecord, RunSpec
 from meshnode import jobs
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
-from meshnode.evaluation.store.copies import Delta
-from meshnode.evaluation.store.runs import Run
 from meshnode.evaluation.stored_row import StoredRow, to_stored_row
 from meshnode.jobs.attempt import Attempt, AttemptGateway
 from meshnode.models.middleware.retry import ModelRetryPolicy
+from meshnode.runs.store.copies import Delta
+from meshnode.runs.store.runs import Run
 from meshnode.server.gateway.replay import attempt_gateway
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chat_handler, whole
 from tests.meshnode.nodes import Nodes

@@ -10,13 +10,13 @@ import pytest
 from meshnode.core.text.redaction import registered_secrets
 from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.budget import budget_limit, spent_on
-from meshnode.evaluation.store.copies import Delta, fence_of
 from meshnode.jobs.reuse import reused_rows
 from meshnode.models.limits.set_limit import commit_limit
+from meshnode.runs.store.copies import Delta, fence_of
 from meshnode.server.gateway.replay import attempt_gateway, journal
 from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
 from tests.meshnode.server.gateway.replay.conftest import RUN, Job, chat, sample
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def stop(*tasks: asyncio.Task) -> None:

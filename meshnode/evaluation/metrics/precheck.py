@@ -1,0 +1,90 @@
+"""Checks a dataset's first examples before a run, to see whether a built-in metric suits their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
+from statistics import median
+from typing import Any
+
+from meshnode.evaluation.datasets.column_mapping import matching_conversion
+from meshnode.evaluation.metrics.answer_extraction import choice_of, number_of
+from meshnode.evaluation.metrics.answer_normalization import text_of
+
+SAMPLE_SIZE = 100
+#: Other common names for the answer column.
+_ANSWERS = ("gold", "label", "target", "output", "expected", "expected_output", "reference", "completion", "response")
+_TRANSLATED_ANSWERS = ("antwort", "réponse", "reponse", "respuesta", "risposta", "答え", "回答", "正解", "答案")
+_MANY_WORDS = 15
+
+
+def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str | None:
+    """Return a warning with advice if the metric does not suit these examples, otherwise None.
+
+    Only meaningful for built-in metrics.
+    """
+    seen = list(islice(examples, SAMPLE_SIZE))
+    if not seen:
+        return None
+    answers = [example["answer"] for example in seen if "answer" in example]
+    if not answers:
+        return f"the examples have no 'answer', which {metric} compares; {_suggest_column(seen[0])}"
+    if isinstance(answers[0], Mapping):
+        inner = next((str(name) for name in answers[0] if name in ("text", "value", "answer")), "text")
+        return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
+    references = [right for answer in answers for right in (answer if isinstance(answer, list | tuple) else [answer])]
+    if not any(text_of(right).strip() for right in references):
+        return "all answers are empty, so only empty predictions will score"
+    if metric == "choice" and {"choices", "options"} & seen[0].keys():
+        return None  # answers may be option strings or indices
+    if problem := _suggest_metric(metric, [right for right in references if text_of(right).strip()]):
+        return problem
+    if empty := sum(not text_of(right).strip() for right in references):
+        return f"{empty} of the first {len(references)} answers are empty; only an empty prediction matches those"
+    return None
+
+
+def type_mismatch(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> str | None:
+    """Return advice if a predicted value is correct but the data holds it as a string, otherwise None.
+
+    Such values look the same in a table but do not compare equal.
+    """
+    for name, predicted in prediction.items():
+        wanted = example.get(name)
+        if isinstance(wanted, str) and (kind := matching_conversion(wanted, predicted)) is not None:
+            return (
+                f"{name!r} is text in the data, {_cut(wanted)}, and of type {type(predicted).__name__} in "
+                "the prediction; if the metric compares them directly, convert the column: --map "
+                f"{name}:{kind}={name}"
+            )
+    return None
+
+
+def _suggest_column(example: Mapping[str, Any]) -> str:
+    there = {str(name).strip().casefold(): str(name) for name in example}
+    column = next(
+        (there[name] for name in ("answer", "answers", *_ANSWERS, *_TRANSLATED_ANSWERS) if name in there), None
+    )
+    if column is None:
+        return f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN"
+    inner = ".text" if isinstance(example[column], Mapping) and "text" in example[column] else ""
+    return f"is it {column!r}? --map answer={column}{inner}"
+
+
+def _suggest_metric(metric: str, references: Sequence[Any]) -> str | None:
+    texts = [text_of(right) for right in references]
+    if metric == "number" and (other := next((text for text in texts if number_of(text) is None), None)) is not None:
+        return f"number compares numbers, but the answer {_cut(other)} contains none; use exact or f1"
+    if metric == "choice" and (other := next((text for text in texts if choice_of(text) is None), None)) is not None:
+        return f"choice compares letters, but the answer {_cut(other)} is not one; use exact or f1"
+    if metric in ("exact", "contains"):
+        if all("####" in text for text in texts):
+            return "the answers end with `#### NUMBER`, which predictions will not match; use number"
+        words = median(len(text.split()) for text in texts)
+        if words > _MANY_WORDS:
+            return f"answers of {words:g} words rarely match with {metric}; use f1 or semantic"
+    return None
+
+
+def _cut(text: str) -> str:
+    return repr(text if len(text) <= 40 else f"{text[:39]}…")

@@ -1,0 +1,200 @@
+"""Local endpoints: each configured model with its provider and middleware."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+
+from meshnode.core.backoff import backoff_delay
+from meshnode.core.config.models import JobKeySettings, ModelSettings
+from meshnode.core.text.redaction import register_secret, url_secrets
+from meshnode.errors import ConfigError
+from meshnode.models.endpoints.api_fallback import backend_of, profile_of_provider
+from meshnode.models.endpoints.billable import billable_only
+from meshnode.models.endpoints.native_formats import with_native_formats
+from meshnode.models.endpoints.request_parameters import with_parameters
+from meshnode.models.endpoints.statistics import EndpointStatistics, with_statistics
+from meshnode.models.limits.prices import price_of
+from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
+from meshnode.models.middleware.redaction import with_redaction
+from meshnode.models.middleware.throttle import Throttle, with_throttle
+from meshnode.models.middleware.timeouts import with_time_limits
+from meshnode.models.providers import HealthCheckable, provider_of
+from meshnode.models.request_types import UNMETERED, Answer, Backend, BackendMiddleware, Call, Usage
+from meshnode.models.routing.advertisements import Offer, OfferState, fingerprint, next_version
+from meshnode.models.routing.stored_responses import IssuedIds
+
+PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
+MAX_PROBE_DELAY_S = 30.0  # also the time after which a server without a health check gets requests again
+
+
+class Endpoint:
+    """A model offered by this node. Raises ConfigError for invalid settings; does not contact the server.
+
+    limits: middleware to insert between the throttle and the provider, given that throttle.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        settings: ModelSettings,
+        node_id: str,
+        changed: Callable[[], None],
+        limits: Callable[[Throttle], BackendMiddleware] | None = None,
+    ) -> None:
+        self.name = name
+        self.node_id = node_id
+        self.settings = settings
+        try:
+            self._key = settings.key()
+            if not isinstance(settings, JobKeySettings):  # registered secrets are sent to every worker
+                register_secret(self._key, *url_secrets(settings.base or ""), *settings.secret_headers().values())
+            self._provider = provider_of(settings, self._key)
+        except ConfigError as error:
+            raise ConfigError(f"models.{name}: {error}") from None
+        self.profile = profile_of_provider(self._provider, settings)
+        self.statistics = EndpointStatistics(changed)
+        self._price = price_of(name, settings)
+        self._throttle = Throttle(settings.parallel)
+        self._breaker = Breaker(opened=self._failed)
+        self._probe_task: asyncio.Task[None] | None = None
+        self._version = 0
+        self._issued = IssuedIds()
+        address = (settings.base or "").partition("?")[0].rstrip("/")  # the query may hold a secret
+        rules = (settings.default_params, settings.forced_params, settings.dropped_params, settings.max_output_tokens)
+        self._upstream = fingerprint(settings.api, address, settings.model or name, *[repr(rules)] * any(rules))
+        self.on_answered: Callable[[float, float, float], None] | None = None
+        limited = with_time_limits(
+            with_redaction(with_native_formats(backend_of(self._provider, settings), self._provider)),
+            first_token_s=settings.first_token_timeout_s,
+            gap_s=settings.gap_timeout_s,
+            total_s=settings.timeout_s,
+        )
+        self._unmetered = with_throttle(limited, Throttle(settings.parallel))
+        if limits is not None:
+            limited = billable_only(limits(self._throttle))(limited)
+        limited = self._with_latency_reports(limited)
+        limited = with_breaker(with_throttle(limited, self._throttle), self._breaker)
+        self._backend = with_parameters(with_statistics(limited, self.statistics), settings)
+
+    def _with_latency_reports(self, backend: Backend) -> Backend:
+        """Report each successful request's concurrency, duration and tokens to `on_answered`."""
+
+        async def answer(call: Call) -> Answer:
+            running, started_at = self._throttle.running, time.monotonic()
+            answer = await backend(call)
+
+            def on_done(error: BaseException | None, usage: Usage | None) -> None:
+                if error is None and answer_status < 400 and self.on_answered is not None:
+                    tokens = 1 if usage is None else usage.completion or usage.prompt or 1
+                    concurrency = (running + self._throttle.running) / 2
+                    self.on_answered(max(1.0, concurrency), time.monotonic() - started_at, tokens)
+
+            answer_status = answer.status  # the callback must not keep the response alive
+            answer.when_read(on_done)
+            return answer
+
+        return answer
+
+    @property
+    def parallel(self) -> int:
+        """Maximum number of concurrent requests to the server."""
+        return self._throttle.places
+
+    @parallel.setter
+    def parallel(self, calls: int) -> None:
+        self._throttle.resize(calls)
+        self.statistics.changed()
+
+    @property
+    def waiting(self) -> int:
+        """Number of requests waiting for a slot."""
+        return self._throttle.waiting
+
+    def answer(self, call: Call) -> Awaitable[Answer]:
+        """Send a request to the server through all middleware."""
+        if call.form == "responses":
+            return self._send_and_track_ids(call)
+        return self._unmetered(call) if call.form in UNMETERED else self._backend(call)
+
+    async def _send_and_track_ids(self, call: Call) -> Answer:
+        response = await self._backend(call)
+        self._issued.track(response, self.name)
+        return response
+
+    async def holds(self, reference: str) -> bool:
+        """Return whether this endpoint issued a Responses API id."""
+        return self._issued.issuer(reference) is not None
+
+    @property
+    def state(self) -> OfferState:
+        """The server's health, as advertised."""
+        if self._breaker.is_open or self.statistics.is_unusable:
+            return "failing"
+        return "busy" if self._throttle.is_paused else "ok"
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the endpoint is healthy and has a free slot."""
+        return self.statistics.in_flight < int(self._throttle.allowed) and self.state == "ok"
+
+    def try_again(self) -> bool:
+        """Clear the cooldown, circuit breaker and rejection. Return whether any was active."""
+        found = self._throttle.clear_cooldown(), self._breaker.reset(), self.statistics.clear_unusable()
+        return any(found)
+
+    def offer(self) -> Offer:
+        """Return a fresh advertisement for this endpoint."""
+        stats = self.statistics
+        self._version = next_version(self._version)
+        return Offer(
+            self.name,
+            self._version,
+            self.state,
+            self._throttle.advertised_places,
+            stats.in_flight,
+            round(stats.first_token_s * 1000, 1),
+            round(stats.tokens_s, 1),
+            stats.answered,
+            stats.failed,
+            self.settings.hedge,
+            -1.0 if self._price is None else self._price.input,
+            -1.0 if self._price is None else self._price.output,
+            upstream=self._upstream,
+            timeout_s=self.settings.timeout_s,
+        )
+
+    def has_same_settings(self, other: object) -> bool:
+        """Return whether both endpoints have the same settings and API key."""
+        return isinstance(other, Endpoint) and (self.settings, self._key) == (other.settings, other._key)
+
+    def _failed(self) -> None:
+        """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
+        self.statistics.changed()
+        if self._probe_task is None or self._probe_task.done():
+            self._probe_task = asyncio.get_running_loop().create_task(self._probe())
+
+    async def _probe(self) -> None:
+        checkable = self._provider if isinstance(self._provider, HealthCheckable) else None
+        pause_s = MAX_PROBE_DELAY_S if checkable is None else PROBE_DELAY_S
+        while self._breaker.is_open:
+            await asyncio.sleep(pause_s)
+            pause_s = backoff_delay(pause_s, MAX_PROBE_DELAY_S)
+            if checkable is None or await checkable.is_there():
+                self._breaker.half_open()
+                self.statistics.changed()
+
+    async def retire(self) -> None:
+        """Wait for in-flight requests, then close the endpoint."""
+        try:
+            await self.statistics.idle()
+        finally:
+            await self.aclose()
+
+    async def aclose(self) -> None:
+        """Stop health probes and close the provider."""
+        if self._probe_task is not None:
+            self._probe_task.cancel()
+            await asyncio.wait([self._probe_task])
+        await self._provider.aclose()

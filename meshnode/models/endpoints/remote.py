@@ -1,0 +1,320 @@
+"""Remote endpoints: other nodes' models, called over the inference channel with streaming support."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from time import monotonic
+from typing import Any, ClassVar
+
+import msgspec
+
+from channels.spec import INFERENCE
+from meshnode.core.config.vendors import vendors_for
+from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
+from meshnode.mesh import Mesh, Request
+from meshnode.models.middleware.fair_queue import flow_of
+from meshnode.models.middleware.throttle import Throttle
+from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
+from meshnode.models.routing.advertisements import NodeOffers, Offer
+from meshnode.models.routing.stored_responses import HoldsResponse
+from meshnode.programs.tasks.model_requests import clock_stopped
+
+MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
+#: Further requests to an endpoint queue on this node. If they filled the channel's window, they would poll for it and
+#: shut out evaluation tasks.
+MAX_FORWARDED = INFERENCE.in_flight * 7 // 8
+PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles longer outages
+QUEUE_TIMEOUT_S = 600.0  # allowed for queueing on the peer, on top of the endpoint's own timeout
+LOOKUP_TIMEOUT_S = 2.0
+GOSSIP_DELAY_S = 1.0  # for this long, the load in a response is more current than any advertised one
+
+
+class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
+    """A complete response or one stream part. The first part has the status and headers, the last the usage.
+
+    in_flight: the endpoint's current load, sent with a complete response or the last part.
+    """
+
+    body: bytes = b""
+    status: int = 0
+    headers: Mapping[str, str] = {}
+    usage: Usage | None = None
+    whole: bool = False
+    in_flight: int = -1
+
+
+class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
+    """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set.
+
+    server: the index of one server of a pool, for diagnosis.
+    """
+
+    command: ClassVar[str] = "mesh.models.ask"
+    reply: ClassVar[Any] = ResponsePart
+
+    call: Call
+    server: int | None = None
+
+
+class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
+    """Barrier request: the peer replies after receiving everything sent before it."""
+
+    command: ClassVar[str] = "mesh.models.heard"
+    reply: ClassVar[Any] = bool
+
+
+class RemoteEndpoint:
+    """A model on another node, with its last advertisement. names: returns live members' names by node id."""
+
+    def __init__(self, mesh: Mesh, node_id: str, advertised: Offer, names: Callable[[], Mapping[str, str]]) -> None:
+        self.node_id = node_id
+        self._names = names
+        self.advertised = advertised
+        self._mesh = mesh
+        self._window = Throttle(MAX_FORWARDED)
+        # Other nodes' requests, according to the last response and to an advertisement received since.
+        self._reported_others = 0
+        self._reported_at = -math.inf
+        self._advertised_others: int | None = advertised.in_flight
+        self._unreachable_until = 0.0
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the endpoint appears healthy and has a free slot."""
+        offer = self.offer()
+        return offer.state == "ok" and offer.in_flight < offer.places
+
+    @property
+    def _in_flight(self) -> int:
+        """The number of in-flight requests from this node to the endpoint."""
+        return self._window.running + self._window.waiting
+
+    def offer(self) -> Offer:
+        """Return the advertisement, corrected by local observations."""
+        advertised = self.advertised
+        failing = self._unreachable_until and asyncio.get_running_loop().time() < self._unreachable_until
+        others = self._advertised_others
+        if others is None or monotonic() < self._reported_at + GOSSIP_DELAY_S:
+            others = self._reported_others
+        state = "failing" if failing else advertised.state
+        return msgspec.structs.replace(advertised, state=state, in_flight=self._in_flight + others)
+
+    def update(self, advertised: Offer) -> None:
+        """Accept a newer advertisement."""
+        self.advertised = advertised
+        self._advertised_others = max(0, advertised.in_flight - self._in_flight)
+
+    async def answer(self, call: Call) -> Answer:
+        """Send a request to the peer."""
+        if call.form in NATIVE_ONLY and not self.advertised.upstream:
+            path = PATHS.get(call.form, "responses/ID")
+            raise RemoteError(f"this node's release lacks /v1/{path}; upgrade it", code="bad_answer")
+        flow = flow_of(call)
+        if not self._window.try_enter(flow):
+            with clock_stopped(call.origin.mark):
+                await self._window.wait(flow)
+        name = self._names().get(self.node_id, "")  # look it up now: the member may be gone by the end
+        try:
+            answer = await (self._streamed(call, name) if call.stream else self._whole(call))
+        except BaseException as error:
+            self._window.leave(flow)
+            if isinstance(error, Unreachable | Closed):
+                self._unreachable_until = asyncio.get_running_loop().time() + PAUSE_S
+            if isinstance(error, MeshError):
+                use_node_name(error, self.node_id, name)
+            raise
+        self._unreachable_until = 0.0
+        answer.when_read(lambda _, __: self._window.leave(flow))
+        return answer
+
+    async def holds(self, reference: str) -> bool:
+        """Return whether the peer confirms that its endpoint issued a Responses API id."""
+        query = HoldsResponse(self.advertised.model, reference)
+        try:
+            return await self._mesh.request(self.node_id, query, timeout_s=LOOKUP_TIMEOUT_S)
+        except MeshError:
+            return False
+
+    def _timeout_s(self, call: Call) -> float:
+        return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S
+
+    async def _whole(self, call: Call) -> Answer:
+        part = await self._mesh.request(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))
+        self._update_load(part)
+        return Answer(part.status, part.body, headers=part.headers, usage=part.usage)
+
+    async def _streamed(self, call: Call, name: str) -> Answer:
+        parts = self._mesh.stream(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))
+        try:
+            first = await anext(parts)
+        except BaseException as error:
+            await _close(parts)
+            if isinstance(error, StopAsyncIteration):
+                raise RemoteError("the peer sent an empty response", code="broken_off") from None
+            raise
+        if first.whole:
+            await _close(parts)
+            self._update_load(first)
+            return Answer(first.status, first.body, headers=first.headers, usage=first.usage)
+        return Answer(first.status, chunks=_Parts(first, parts, self, name), headers=first.headers)
+
+    def _update_load(self, part: ResponsePart) -> None:
+        if part.in_flight >= 0:
+            own = self._in_flight - 1  # the peer no longer counts this request
+            self._reported_others, self._reported_at = max(0, part.in_flight - own), monotonic()
+            self._advertised_others = None
+
+
+class RemoteEndpoints:
+    """Registry of other nodes' advertised models. Newer versions replace older ones.
+
+    names: returns live members' names by node id.
+    """
+
+    def __init__(self, mesh: Mesh, names: Callable[[], Mapping[str, str]]) -> None:
+        self._mesh = mesh
+        self._names = names
+        self._by_model: dict[str, dict[str, RemoteEndpoint]] = {}
+        self._count = 0
+        self._lost: dict[str, str] = {}  # by model, the name of the node that took its last endpoint down
+
+    def merge(self, node_id: str, offers: Iterable[Offer]) -> set[str]:
+        """Merge a node's offers, and return the models that became available there."""
+        available: set[str] = set()
+        for offer in offers:
+            endpoints = self._by_model.get(offer.model, {})
+            known = endpoints.get(node_id)
+            if known is not None and offer.version <= known.advertised.version:
+                continue
+            if offer.state == "gone":
+                # Stale gossip may re-add it, but its node keeps repeating the removal.
+                self._remove(offer.model, node_id)
+                continue
+            if offer.state == "ok" and (known is None or known.advertised.state != "ok"):
+                available.add(offer.model)
+            self._lost.pop(offer.model, None)
+            if known is not None:
+                known.update(offer)
+            elif self._count < MAX_ENDPOINTS:
+                self._by_model[offer.model] = endpoints
+                endpoints[node_id] = RemoteEndpoint(self._mesh, node_id, offer, self._names)
+                self._count += 1
+        return available
+
+    def forget(self, node_id: str, *, has_crashed: bool = False) -> None:
+        """Remove all endpoints of a departed node. After a crash, remember the models that only it offered."""
+        for model, endpoints in list(self._by_model.items()):
+            if has_crashed and endpoints.keys() == {node_id} and len(self._lost) < MAX_ENDPOINTS:
+                self._lost[model] = self._names().get(node_id, node_id)
+            self._remove(model, node_id)
+
+    def absence(self, model: str) -> str:
+        """Describe the outage that has left a model without endpoints; empty if there is none.
+
+        It ends when the model is offered again, or when a node of the same name is back without it.
+        """
+        if not self._lost:
+            return ""
+        for offered in (model, *(vendor.wildcard for vendor in vendors_for(model) if vendor.serves(model, None))):
+            if (name := self._lost.get(offered)) in self._names().values():
+                del self._lost[offered]
+            elif name is not None:
+                return f"{name}, the only node that offers the model {model!r}, is down; restart it, or add another"
+        return ""
+
+    def _remove(self, model: str, node_id: str) -> None:
+        endpoints = self._by_model.get(model, {})
+        if endpoints.pop(node_id, None) is not None:
+            self._count -= 1
+            if not endpoints:
+                del self._by_model[model]
+
+    def of(self, model: str) -> Mapping[str, RemoteEndpoint]:
+        """Return a model's endpoints by node id."""
+        return self._by_model.get(model, {})
+
+    def snapshot(self) -> list[NodeOffers]:
+        """Return all offers as advertised, grouped by node."""
+        by_node: dict[str, list[Offer]] = {}
+        for endpoints in self._by_model.values():
+            for node_id, endpoint in endpoints.items():
+                by_node.setdefault(node_id, []).append(endpoint.advertised)
+        return [NodeOffers(node_id, offers) for node_id, offers in sorted(by_node.items())]
+
+    def offers(self) -> list[tuple[str, Offer]]:
+        """Return (node id, offer) pairs, corrected by local observations."""
+        return [
+            (endpoint.node_id, endpoint.offer())
+            for endpoints in self._by_model.values()
+            for endpoint in endpoints.values()
+        ]
+
+
+class _Parts:
+    """The chunks of a response streamed by a peer."""
+
+    def __init__(
+        self, first: ResponsePart, parts: AsyncIterator[ResponsePart], endpoint: RemoteEndpoint, name: str
+    ) -> None:
+        self._name = name
+        self._first = first.body
+        self._parts = parts
+        self._endpoint = endpoint
+        self.usage = first.usage
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if self._first:
+            first, self._first = self._first, b""
+            return first
+        while True:
+            try:
+                part = await self._parts.__anext__()
+            except MeshError as error:
+                use_node_name(error, self._endpoint.node_id, self._name)
+                raise RemoteError(f"the stream from the serving node broke off: {error}", code="broken_off") from error
+            if part.usage is not None:
+                self.usage = part.usage
+                self._endpoint._update_load(part)
+            if part.body:
+                return part.body
+
+    async def aclose(self) -> None:
+        """Cancel the stream on the peer."""
+        await _close(self._parts)
+
+
+async def response_parts(
+    answer: Answer, in_flight: Callable[[], int] = lambda: -1
+) -> AsyncGenerator[ResponsePart, None]:
+    """Yield a response as parts for a peer. Closing early aborts the upstream request.
+
+    in_flight: returns the endpoint's load; called when the response ends.
+    """
+    if answer.body is not None:
+        yield ResponsePart(answer.body, answer.status, answer.headers, answer.usage, True, in_flight())
+        return
+    chunks = answer.chunks
+    head: tuple[int, Mapping[str, str]] = (answer.status, answer.headers)
+    try:
+        async for chunk in chunks:
+            yield ResponsePart(chunk, *head)
+            head = (0, {})
+        yield ResponsePart(b"", *head, answer.usage, False, in_flight())
+    finally:
+        await chunks.aclose()
+
+
+def use_node_name(error: MeshError, node_id: str, name: str) -> None:
+    """Replace a node's id with its name in an error message."""
+    if name and node_id in str(error):
+        error.args = (str(error).replace(node_id, name),)
+
+
+async def _close(parts: AsyncIterator[ResponsePart]) -> None:
+    if (close := getattr(parts, "aclose", None)) is not None:
+        await close()

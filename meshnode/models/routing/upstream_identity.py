@@ -1,0 +1,118 @@
+"""The vendor and upstream name behind a mesh model, for clients that shape their requests by model family.
+
+They are fetched on demand instead of advertised, because few callers need them. Addresses and keys are never included.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from urllib.parse import urlsplit
+
+import msgspec
+
+from channels.transport import ChannelName
+from meshnode.errors import MeshError, Unreachable
+from meshnode.mesh import Mesh, Request
+
+if TYPE_CHECKING:
+    from meshnode.core.config.models import ModelSettings
+    from meshnode.models.routing.advertisements import Offer
+    from meshnode.models.routing.load_balancer import RoutableEndpoint
+
+REQUEST_TIMEOUT_S = 5.0
+MAX_CACHED = 1024
+#: Vendors of OpenAI-compatible APIs by domain, under the names that DSPy and LiteLLM use as prefixes.
+_VENDORS = {
+    "openai.com": "openai",
+    "azure.com": "openai",
+    "openrouter.ai": "openrouter",
+    "groq.com": "groq",
+    "deepseek.com": "deepseek",
+    "x.ai": "xai",
+    "moonshot.ai": "moonshot",
+}
+
+
+class Upstream(msgspec.Struct, array_like=True, frozen=True):
+    """A model as its server knows it. api: as in `ModelSettings`. vendor: empty for an unknown server."""
+
+    api: str
+    model: str
+    vendor: str = ""
+
+
+class GetUpstream(Request[Upstream | None], array_like=True, frozen=True):
+    """Request for the upstream of a node's endpoint. The reply is None if it has none, or several different ones."""
+
+    command: ClassVar[str] = "mesh.models.upstream"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = Upstream | None
+
+    model: str
+
+
+def upstream_of(name: str, settings: ModelSettings) -> Upstream:
+    """Return the upstream of a configured endpoint."""
+    host = urlsplit(settings.base or "https://api.openai.com").hostname or ""
+    vendor = _VENDORS.get(".".join(host.split(".")[-2:]), "") if settings.api in ("openai", "azure") else ""
+    return Upstream(settings.api, settings.model or name, vendor)
+
+
+def common_upstream(upstreams: Iterable[Upstream | None]) -> Upstream | None:
+    """Return the upstream that all endpoints share, or None. A proxy in front of the same model does not differ."""
+    found = set(upstreams)
+    known = [one for one in found if one is not None]
+    if len(known) < len(found) or len({(one.api.replace("azure", "openai"), one.model) for one in known}) != 1:
+        return None
+    return min(known, key=lambda one: (not one.vendor, one.vendor, one.api))
+
+
+class _LocalEndpoint(Protocol):
+    @property
+    def settings(self) -> ModelSettings: ...
+
+
+class UpstreamDirectory:
+    """Fetches the upstreams of endpoints, cached by the fingerprints in their offers, and serves this node's."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        local: Callable[[str], _LocalEndpoint | None],
+        endpoints_of: Callable[[str], Sequence[RoutableEndpoint]],
+    ) -> None:
+        self._mesh = mesh
+        self._local = local
+        self._endpoints_of = endpoints_of
+        self._known: dict[bytes, Upstream] = {}
+        mesh.serve(GetUpstream, lambda request, _: self._of_local(request.model))
+
+    async def find(self, model: str, *, with_groups: bool = True) -> Upstream | None:
+        """Return the upstream that a model's endpoints share. Raises Unreachable if none of their nodes responds."""
+        found: list[Upstream | None] = []
+        for endpoint in self._endpoints_of(model):
+            offer = endpoint.offer()
+            if with_groups or not offer.chooses:
+                with suppress(MeshError):  # a departing node, or one of an earlier release
+                    found.append(self._known.get(offer.upstream) or await self._fetch(endpoint.node_id, offer))
+        if not found:
+            raise Unreachable(f"no node describes the model {model!r}")
+        return common_upstream(found)
+
+    async def _fetch(self, node_id: str, offer: Offer) -> Upstream | None:
+        upstream = await self._mesh.request(node_id, GetUpstream(offer.model), timeout_s=REQUEST_TIMEOUT_S)
+        if len(self._known) >= MAX_CACHED:
+            self._known.clear()
+        if upstream is not None and offer.upstream:
+            self._known[offer.upstream] = upstream
+        return upstream
+
+    async def _of_local(self, model: str) -> Upstream | None:
+        if (endpoint := self._local(model)) is None:
+            raise Unreachable(f"this node no longer offers the model {model!r}")
+        if not endpoint.settings.any_of:
+            return upstream_of(model, endpoint.settings)
+        members = [name for name in endpoint.settings.any_of if self._endpoints_of(name)]
+        return common_upstream([await self.find(name, with_groups=False) for name in members])

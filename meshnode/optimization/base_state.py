@@ -1,0 +1,59 @@
+"""The state that an optimisation starts from when none is given, and the search version of a resumed one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, closing, nullcontext
+from typing import Any
+
+from meshnode.evaluation.promoted_state import EMPTY, promotion_for_run, retained_promotions
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.mesh import Mesh
+from meshnode.optimization.history import KIND, VERSION, load_trials
+from meshnode.optimization.search_space import State, digest
+from meshnode.programs.state_validation import MODEL
+from meshnode.runs.store import default_url, open_runs
+from meshnode.runs.store.runs import Runs, resolve_run
+
+
+def on_listed_model(base: State, models: Sequence[str]) -> State:
+    """Return the base on the first of these models, unless it names one of them. No other model is ever called."""
+    return {**base, MODEL: models[0]} if models and base.get(MODEL) not in models else base
+
+
+async def default_base(
+    mesh: Mesh, program: str, run: str | None, runs: Runs | str | None, models: Sequence[str] = ()
+) -> State:
+    """Return the promoted state, or for a resumed run the one that it started with."""
+    if run is None:
+        return state_as_object((await promotion_for_run(mesh, program)).state or EMPTY)
+    wanted, stored = await asyncio.to_thread(_stored_base, run, runs)
+    if stored is not None or wanted in (None, digest({})):
+        return stored or {}
+    await promotion_for_run(mesh, program)
+    states = (state_as_object(one.state or EMPTY) for one in retained_promotions(mesh.state, program))
+    retained = (on_listed_model(state, models) for state in states)
+    return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
+
+
+async def stored_version(run_id: str, runs: Runs | str | None) -> int:
+    """Return the `Space.version` of a run to resume."""
+
+    def read() -> int:
+        with _opened(runs) as store:
+            return int(resolve_run(store, run_id).settings.get(VERSION, 1))
+
+    return await asyncio.to_thread(read)
+
+
+def _opened(runs: Runs | str | None) -> AbstractContextManager[Runs]:
+    return closing(open_runs(runs or default_url())) if isinstance(runs, str | None) else nullcontext(runs)
+
+
+def _stored_base(run_id: str, runs: Runs | str | None) -> tuple[Any, State | None]:
+    """Return the digest of a run's base, and the base itself if a checkpoint has it."""
+    with _opened(runs) as store:
+        run = resolve_run(store, run_id)
+        trials = load_trials(store, run.run_id) if run.kind == KIND else []
+        return run.settings.get("base"), trials[0].candidate.state if trials else None

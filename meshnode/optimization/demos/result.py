@@ -1,0 +1,67 @@
+"""The result of demo selection, and verification of its proof."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+from consensus.bft.quorum import Round
+from consensus.selection.agreement import Proof, check_proof
+from consensus.selection.choice import Chosen, result_digest
+from consensus.selection.scores import SCALE
+from meshnode.core.node_identity import node_id_of, verify
+from meshnode.errors import InvalidInput
+from meshnode.optimization.demos.trace import steps_of
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
+    """The selected demos, best first.
+
+    scores: for each demo, that of its set, 0 to 1.
+    traces: for each demo the steps of the run it came from, none for a plain example
+        (see `meshnode.optimization.demos.trace`). proposers: for each demo the nodes that proposed it.
+    digest: hex; equal on all nodes for one round.
+    decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
+    fault_tolerance: "byzantine-tolerant" with four or more validators, "crash-tolerant" with two or three, which
+        must all be honest. None for a local selection.
+    warning: set if the deadline left out scoring runs. It is not part of the proof.
+    """
+
+    demos: list[dict[str, Any]]
+    scores: list[float]
+    digest: str
+    decided: Literal["mesh", "local"]
+    reason: str = ""
+    round_id: str = ""
+    proof: Proof | None = None
+    traces: list[list[dict[str, Any]]] = []
+    proposers: list[tuple[str, ...]] = []
+    fault_tolerance: Literal["byzantine-tolerant", "crash-tolerant"] | None = None
+    warning: str = ""
+
+
+def of_proof(proof: Proof) -> Selection:
+    """Verify a proof and return its selection. Raises InvalidInput if verification fails."""
+    for node_id, key in proof.validators.items():
+        if node_id_of(key) != node_id:
+            raise InvalidInput(f"the key given for {node_id} does not match that node id")
+    try:
+        chosen = check_proof(proof, verify)
+    except ValueError as error:
+        raise InvalidInput(f"the proof is invalid: {error}") from None
+    tolerance = "byzantine-tolerant" if Round(proof.mesh_id, proof.round_id, proof.validators).f else "crash-tolerant"
+    round_id = proof.round_id.partition("@")[0]
+    return selection_of(chosen, decided="mesh", round_id=round_id, proof=proof, fault_tolerance=tolerance)
+
+
+def selection_of(chosen: tuple[Chosen, ...], **how: Any) -> Selection:
+    """Build a `Selection` from the chosen candidates; `how` supplies the remaining fields."""
+    return Selection(
+        demos=[msgspec.json.decode(one.demo) for one in chosen],
+        scores=[one.quality / SCALE for one in chosen],
+        digest=result_digest(chosen).hex(),
+        traces=[steps_of(one.trace) for one in chosen],
+        proposers=[one.proposers for one in chosen],
+        **how,
+    )

@@ -1,0 +1,146 @@
+"""Estimates the calls and dollars of an optimisation from the lengths of its texts. Runs no program and no model."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import msgspec
+
+from meshnode.core.config.models import ModelSettings
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.pinning import Pins, offered_models
+from meshnode.evaluation.racing import FIRST_BATCH
+from meshnode.mesh import Mesh
+from meshnode.models.limits.prices import price_of
+from meshnode.models.routing.advertisements import Offer
+from meshnode.optimization import cost_rules, mutation
+from meshnode.optimization.request import OptimisationRequest, PreparedSearch, prepare
+from meshnode.optimization.search_space import State
+from meshnode.optimization.state_precheck import predictors_of
+from meshnode.optimization.strategies import Overhead
+from meshnode.programs.adapters import Predictor
+from meshnode.programs.state_validation import MODEL
+
+CHARACTERS_PER_TOKEN = 4
+MARKUP_CHARACTERS = 20  # around each field
+TEMPLATE_CHARACTERS = 500  # the fixed part of a prompt
+UNKNOWN_TOKENS = 150  # of a field that the data does not have, such as reasoning
+SAMPLE = 200  # examples, and candidates
+
+
+class OptimisationEstimate(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a dry run. A range runs from a search that drops candidates at once to one that drops none.
+
+    train, examples, test: the sizes of the demo source, the scoring set and the test set.
+    usd: None if a price is unknown. notes: what the estimate assumes or lacks.
+    """
+
+    trials: int
+    train: int
+    examples: int
+    test: int
+    program_runs: tuple[int, int]
+    model_calls: tuple[int, int]
+    usd: tuple[float, float] | None
+    notes: list[str]
+
+
+class _Request(NamedTuple):
+    model: str
+    prompt_tokens: float
+    completion_tokens: float
+
+
+async def estimate_optimisation(
+    mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
+) -> OptimisationEstimate:
+    """Prepare an optimisation with all its checks, and estimate it instead of starting it. Raises as `prepare` does."""
+    search = await prepare(mesh, program, examples, request, pins)
+    predictors, offers = await predictors_of(mesh, program, request.tags), await offered_models(mesh)
+    return await asyncio.to_thread(_estimate, search, request, predictors, offers)  # may load the price list
+
+
+def _estimate(
+    search: PreparedSearch,
+    request: OptimisationRequest,
+    predictors: Sequence[Predictor] | None,
+    offers: Mapping[str, Offer],
+) -> OptimisationEstimate:
+    space, rng, others = search.space, random.Random(request.seed), search.max_trials - 1
+    sample = rng.sample(list(space.examples), min(SAMPLE, len(space.examples)))
+    lengths = {name: fmean(len(str(one.get(name, ""))) for one in sample) for name in sample[0]}
+    notes = [f"tokens are estimated from text lengths, with {UNKNOWN_TOKENS} for each field that is not in the data"]
+    if not predictors:
+        notes.append("each program run is taken to send one request; tool loops, retries and judges are not counted")
+        model = next(iter(offers)) if len(offers) == 1 else ""
+        inputs = [name for name in lengths if name != "answer"]
+        predictors = [Predictor("", inputs, ["answer"], model, 0)]
+    else:
+        notes.append("each predictor is taken to run once; tool loops, retries and judges are not counted")
+    states = [space.base, *(one.state for one in mutation.starting_candidates(space, rng))][: others + 1]
+    states += [mutation.draw(space, rng) for _ in range(min(SAMPLE, others + 1 - len(states)))]
+    requests = [[_request(one, state, lengths) for one in predictors] for state in states]
+    overhead: Overhead = getattr(search.strategy, "overhead", lambda _: Overhead())(others)
+    own = _Request(overhead.model or requests[0][0].model, overhead.prompt_tokens, overhead.completion_tokens)
+
+    size, test = len(space.examples), len(search.test)
+    races = request.race and getattr(search.strategy, "races", True)
+    first = min(size, FIRST_BATCH if space.target is None else cost_rules.FIRST_BATCH) if races else size
+    # The base sees every example. So does the winner, unless it meets a target early.
+    winner = size if space.target is None else max(first, min(size, cost_rules.MIN_TO_CONFIRM))
+    least = (first * (others - 1) + winner if others else 0) + overhead.program_runs
+    most = (size * others + test if others else 0) + overhead.program_runs
+    runs = size + test + least, size + test + most
+
+    models = {one.model for sent in requests for one in sent} | ({own.model} if overhead.requests else set())
+    prices = {model: _price(model, offers) for model in models}
+    usd = None
+    if unpriced := sorted(model for model, price in prices.items() if price is None):
+        known = f"{', '.join(unpriced)} has no known price; set its price_input and price_output"
+        notes.append("the program's model is unknown; name it with --model" if "" in unpriced else known)
+    else:
+        base, *rest = (sum(_usd(one, prices[one.model]) for one in sent) for sent in requests)
+        fixed = (size + test) * base + overhead.requests * _usd(own, prices.get(own.model))
+        each = fmean(rest or [base])
+        saved = (winner - first) * (each - min(rest, default=each))  # the winner may be the cheapest candidate
+        usd = round(fixed + least * each - saved, 6), round(fixed + most * each, 6)
+    return OptimisationEstimate(
+        trials=search.max_trials,
+        train=len(space.demos),
+        examples=size,
+        test=test,
+        program_runs=runs,
+        model_calls=(runs[0] * len(predictors) + overhead.requests, runs[1] * len(predictors) + overhead.requests),
+        usd=usd,
+        notes=notes,
+    )
+
+
+def _request(predictor: Predictor, state: State, lengths: Mapping[str, float]) -> _Request:
+    """Estimate a predictor's request. lengths: the mean number of characters in each field of the data."""
+
+    def characters(names: Sequence[str]) -> float:
+        return sum(MARKUP_CHARACTERS + lengths.get(name, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN) for name in names)
+
+    shown = [name for name in (*predictor.inputs, *predictor.outputs) if name in lengths]
+    demos: Any = state.get("demos", ())
+    prompt: float = TEMPLATE_CHARACTERS + predictor.prompt_characters + len(str(state.get("instructions", "")))
+    prompt += len(demos) * characters(shown) + characters(predictor.inputs)
+    model = state.get(MODEL, predictor.model)
+    return _Request(model, prompt / CHARACTERS_PER_TOKEN, characters(predictor.outputs) / CHARACTERS_PER_TOKEN)
+
+
+def _price(model: str, offers: Mapping[str, Offer]) -> tuple[float, float] | None:
+    """Return the dollars per million prompt and completion tokens: the mesh's price, or else the list price."""
+    if (offer := offers.get(model)) is not None:
+        return (offer.usd_in, offer.usd_out) if offer.usd_in >= 0 else None
+    listed = price_of(model, ModelSettings()) if model else None
+    return None if listed is None else (listed.input, listed.output)
+
+
+def _usd(request: _Request, price: tuple[float, float] | None) -> float:
+    return 0.0 if price is None else (request.prompt_tokens * price[0] + request.completion_tokens * price[1]) / 1e6

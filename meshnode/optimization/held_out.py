@@ -1,0 +1,91 @@
+"""Sets test examples aside, and measures the result of a search on them.
+
+The best of many scores on one scoring set is too high on average. Examples that played no part in the choice give an
+unbiased score. Copies of an example never end up on both sides.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
+
+from meshnode.core.serialization import pack
+from meshnode.evaluation.dataset import digest_of
+from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.evaluation.intervals import MeanInterval
+from meshnode.evaluation.racing import shuffled
+from meshnode.evaluation.results import Row
+from meshnode.optimization.results import HeldOut
+from meshnode.runs.comparison import compare
+from meshnode.runs.store.runs import Scored
+
+Example: TypeAlias = Mapping[str, Any]
+
+MIN_TEST, MAX_TEST = 10, 1000  # examples to set aside; fewer show nothing, and more add little
+
+
+def split_off(
+    pool: Sequence[Example], count: int, used: Iterable[Example], seed: int
+) -> tuple[list[Example], list[Example]]:
+    """Split the pool into (the rest, up to `count` test examples that are not among `used`)."""
+    copies: defaultdict[bytes, list[int]] = defaultdict(list)
+    for index, example in enumerate(pool):
+        copies[_identity(example)].append(index)
+    for example in used:
+        copies.pop(_identity(example), None)
+    chosen: set[int] = set()
+    for group in random.Random(f"test {seed}").sample(list(copies.values()), len(copies)):
+        if len(chosen) + len(group) <= min(count, MAX_TEST):
+            chosen.update(group)
+    if len(chosen) < MIN_TEST:
+        return list(pool), []
+    rest = [one for index, one in enumerate(pool) if index not in chosen]
+    return rest, _shuffled([pool[index] for index in sorted(chosen)])
+
+
+def unseen(test: Iterable[Example], used: Iterable[Example]) -> list[Example]:
+    """Return the test examples that are not among `used`."""
+    known = set(map(_identity, used))
+    return _shuffled([example for example in test if _identity(example) not in known])
+
+
+def _shuffled(test: Sequence[Example]) -> list[Example]:
+    """Reorder test examples, so that the first ones are a fair sample if the budget ends."""
+    return [test[index] for index in shuffled(len(test), 0)]
+
+
+def measure(test: Sequence[Example], base: Mapping[int, Row], best: Mapping[int, Row]) -> HeldOut | None:
+    """Compare the rows of two states, by index into `test`. Returns None without a pair.
+
+    As in `runs diff`, a pair is left out if a server or the network failed in it.
+    """
+    paired = {
+        index: _identity(test[index])
+        for index in sorted(base.keys() & best.keys())
+        if not any(is_infrastructure_failure(rows[index].error) for rows in (base, best))
+    }
+    if not paired:
+        return None
+    before, after = (
+        [Scored(index, digest, rows[index].score, rows[index].error is not None) for index, digest in paired.items()]
+        for rows in (base, best)
+    )
+    comparison, interval = compare(before, after), MeanInterval()
+    for one in after:
+        interval.add(one.digest, one.score)
+    return HeldOut(
+        examples=len(paired),
+        score=comparison.after,
+        interval=interval.bounds(),
+        base_score=comparison.before,
+        difference=comparison.difference,
+        difference_interval=(comparison.low, comparison.high),
+        established=comparison.beyond_chance and comparison.difference > 0,
+        failed=sum(best[index].error is not None for index in paired),
+    )
+
+
+def _identity(example: Example) -> bytes:
+    return digest_of(pack({name: example[name] for name in sorted(example, key=str)}))

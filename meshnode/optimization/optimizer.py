@@ -1,0 +1,512 @@
+"""Runs a search strategy on a mesh: races its candidates, feeds back the scores, and tests the best state.
+
+strategy -> candidates -> race with the best so far -> trials -> strategy ... -> held-out test
+                            |-> history: rows, scores, checkpoints
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from typing import Any, Unpack
+from uuid import uuid4
+
+import msgspec
+from msgspec.structs import replace
+
+from meshnode.core.legacy_errors import reason_of
+from meshnode.core.task_context import scored_run
+from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
+from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.budget import account_of_run, within_budget
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
+from meshnode.evaluation.racing import Race, Rule, drop_trailing, score_all, shuffled
+from meshnode.evaluation.run_writer import OpenRun, open_run
+from meshnode.mesh import Mesh
+from meshnode.models.request_types import Backend
+from meshnode.optimization import held_out, trial_progress
+from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated
+from meshnode.optimization.history import History
+from meshnode.optimization.instruction_diff import diff_instructions
+from meshnode.optimization.options import OptimizeOptions
+from meshnode.optimization.reflective.side_runs import SideRuns
+from meshnode.optimization.reflective.strategy import Gepa
+from meshnode.optimization.request import OptimisationRequest, PreparedSearch, optimisation_request, prepare
+from meshnode.optimization.reserve import Reserve, detached_budget
+from meshnode.optimization.results import (
+    HeldOut,
+    OptimisationProgress,
+    OptimisationResult,
+    best_state,
+    merge_failures,
+)
+from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest
+from meshnode.optimization.state_precheck import takes_no_state
+from meshnode.optimization.tradeoff import trade_offs
+from meshnode.optimization.trial_runner import TrialRunner
+from meshnode.programs.state_validation import MODEL
+from meshnode.recovery import Reason, Severity, category_of_name
+from meshnode.runs.store.trial_rows import TEST_TRIALS
+
+HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
+REPORT_EVERY_S = 0.5  # while trials run
+
+
+async def optimize(
+    mesh: Mesh, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
+) -> OptimisationResult:
+    """Optimise a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
+    return await run_optimisation(mesh, program, examples, optimisation_request(program, options), None)
+
+
+async def run_optimisation(
+    mesh: Mesh,
+    program: str,
+    examples: Examples,
+    request: OptimisationRequest,
+    pins: Pins | None,
+    models: Backend | None = None,
+) -> OptimisationResult:
+    """Prepare a request, open its run, and try the candidates that have no score yet. models: sends reflections."""
+    search = await prepare(mesh, program, examples, request, pins)
+    async with open_run(request, search.run) as run:
+        history = None if run is None else await asyncio.to_thread(History, run, request.checkpoint_every)
+        if request.on_run is not None and run is not None:
+            request.on_run(run.run_id)
+        pinned = (search.run.settings if run is None else run.run.settings).get(PINNED)
+        if pins and request.pin_variables and pinned is None:
+            pinned = await pins.variables()
+        result = await Optimizer(mesh, program, search, request, run, history, pinned).run(models)
+    if run is not None and run.save_error:
+        return replace(result, run=None, save_error=run.save_error)
+    return result
+
+
+class Optimizer:
+    """A single-use optimisation. `done` holds the finished trials by number."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        program: str,
+        search: PreparedSearch,
+        request: OptimisationRequest,
+        run: OpenRun | None,
+        history: History | None,
+        pinned: Mapping[str, Any] | None,
+    ) -> None:
+        self._mesh, self._program, self._request, self._history = mesh, program, request, history
+        self._space, self._strategy, self._test = search.space, search.strategy, search.test
+        self._max_trials = search.max_trials
+        self._known = {} if history is None else history.known
+        self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
+        self._runner = TrialRunner(mesh, program, request, run, self._run_id, pinned, self._report_soon)
+        size = len(self._space.examples)
+        races = request.race and self._space.version > 1 and getattr(self._strategy, "races", True)
+        self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
+        self._order = shuffled(size, request.seed) if races else range(size)
+        self._reserve = Reserve(self._run_id, request.budget_usd or detached_budget.get(), len(self._test))
+        self._by_state: dict[str, Trial] = {}
+        self._best_rows: BatchedEvaluation | None = None
+        self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
+        self._budget_error: BudgetUsedUp | None = None
+        self._held_out: HeldOut | None = None
+        self._is_testing = False
+        self._clock = asyncio.get_running_loop().time
+        self._started, self._reported_at = self._clock(), -math.inf
+        self.done: dict[int, Trial] = {}
+
+    async def run(self, models: Backend | None = None) -> OptimisationResult:
+        """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
+        state: Any = "failed"
+        token = scored_run.set(self._run_id)  # the tasks of its evaluations and the metric's threads copy the context
+        if isinstance(self._strategy, Gepa):
+            context = self._mesh, self._program, self._request, self._runner
+            self._strategy.attach(SideRuns(*context, models, self._require_funds, self._reserve.budget_usd is not None))
+        try:
+            async with within_budget(self._mesh, self._run_id, self._request.budget_usd):
+                for phase in (self._search, self._test_best):
+                    try:
+                        await phase()
+                    except BudgetUsedUp as error:
+                        self._budget_error = error
+                        if not self._is_own(error):
+                            break
+            state = "done" if self._budget_error is None else "stopped"
+        except asyncio.CancelledError:
+            state = "stopped"
+            raise
+        finally:
+            scored_run.reset(token)
+            if isinstance(self._strategy, Gepa):
+                self._strategy.close()
+            if self._history is not None:
+                # Shielded: a second Ctrl-C must not lose what is done.
+                done = self._trials() if 0 in self.done else []
+                ending = self._history.end(state, done, self._runner.mixed(), self._held_out, self._runner.spent)
+                await asyncio.shield(ending)
+        if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
+            raise stop
+        return self._result()
+
+    def _require_funds(self, rows: int, usd: float) -> None:
+        """Raise BudgetUsedUp unless a further trial and the test are affordable after these rows and dollars."""
+        spent, prices = self._runner.spent, [] if self._best_rows is None else [self._best_rows]
+        after = None if spent is None else replace(spent, usd=spent.usd + usd)
+        if not self._reserve.allows(rows + len(self._order), 0, after, prices, None):
+            raise self._reserve.error()
+
+    def _is_own(self, error: BudgetUsedUp) -> bool:
+        """Whether the run's own budget ended it, and there is a result."""
+        return 0 in self.done and account_of_run(self._run_id) in str(error)
+
+    async def _search(self) -> None:
+        candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
+        while candidates:
+            self._strategy.learn(await self._try_all(dict(enumerate(candidates, len(self.done)))))
+            self._require_model_effect()
+            if len(self.done) >= self._max_trials:
+                break
+            proposed: Any = self._strategy.propose()
+            candidates = list(await proposed if inspect.isawaitable(proposed) else proposed)
+            candidates = candidates[: self._max_trials - len(self.done)]
+        if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
+            self._require_success(self._trials())
+            await self._repeat_early_failures()
+
+    def _require_model_effect(self) -> None:
+        base = self.done[0]
+        if self._space.models and base.failed < base.examples and not self._runner.has_called(self._space.base[MODEL]):
+            raise InvalidInput(
+                f"choosing a model has no effect: {self._program!r} sent no request through DSPy or session.models; "
+                "use one of those, or vary a shared variable that names its model"
+            )
+
+    async def _try_all(self, candidates: Mapping[int, Candidate]) -> list[Trial]:
+        """Return the trials of one proposal. A state runs only once."""
+        fresh: dict[str, int] = {}
+        for number, candidate in candidates.items():
+            key = digest(candidate.state)
+            if number in self._known and digest(self._known[number].candidate.state) != key:
+                raise InvalidInput(
+                    f"trial {number} of this run had a different state: its strategy has changed; start a new run"
+                )
+            if not candidate.collect and key not in self._by_state:
+                fresh.setdefault(key, number)
+        limit = asyncio.Semaphore(self._request.parallel or MIN_LANES)
+        await _run_all(self._collect(number, one, limit) for number, one in candidates.items() if one.collect)
+        await self._race({number: candidates[number] for number in fresh.values()})
+        self._by_state |= {key: self.done[number] for key, number in fresh.items()}
+        for number, candidate in candidates.items():
+            if number not in self.done:
+                await self._finish(_repeat(number, candidate, self._by_state[digest(candidate.state)]))
+        if self._history is not None:
+            await self._history.add_scores([self.done[number] for number in candidates])
+        return [self.done[number] for number in candidates]
+
+    async def _collect(self, number: int, candidate: Candidate, limit: asyncio.Semaphore) -> None:
+        async with limit, self._opened({number: candidate}) as evaluations:
+            if number not in self.done:
+                await self._finish(await self._run_in_full(number, candidate, evaluations[number]))
+
+    async def _race(self, candidates: Mapping[int, Candidate]) -> None:
+        """Finish the trials of distinct states. Raises BudgetUsedUp if some remain."""
+        if self._reserve.budget_usd is None:  # otherwise the candidates tried before it runs out would all be alike
+            candidates = dict(sorted(candidates.items(), key=lambda one: _prompt_prefix(one[1])))
+        rule = self._rule if self.done else score_all
+        rivals = {best_of(self._trials()).number: self._best_rows} if self._best_rows is not None else {}
+        async with self._opened(candidates) as own:
+            entrants = rivals | {number: one for number, one in own.items() if not self._is_unbuilt(number)}
+            if not all(number in self.done for number in candidates):
+                try:
+                    await self._run_race(Race(self._in_order(entrants), len(self._order), rule), entrants)
+                except BudgetUsedUp:
+                    await self._cap_dropped(entrants)
+                    raise
+                await self._cap_dropped(entrants)
+        if candidates:
+            best = best_of(self._trials())
+            self._best_rows = entrants.get(best.number) if best.scores else None
+
+    def _in_order(self, numbers: Iterable[int]) -> list[int]:
+        """Sort entrants for a rule's ties. With a target, fewer demos count as cheaper if there are no prices."""
+        if self._space.target is None:
+            return sorted(numbers)
+        candidates = {number: trial.candidate for number, trial in self.done.items()}
+        candidates |= {number: candidate for number, (candidate, _) in self._running.items()}
+        return sorted(numbers, key=lambda number: (len(candidates[number].state.get("demos", ())), number))
+
+    async def _run_race(self, race: Race[int], entrants: Mapping[int, BatchedEvaluation]) -> None:
+        is_racing = self._rule is not score_all and bool(self.done)
+
+        def can_afford(rows: int, in_flight: int) -> bool:
+            leader = entrants[race.leader] if is_racing else None
+            return not self.done or self._reserve.allows(rows, in_flight, self._runner.spent, entrants.values(), leader)
+
+        runner = RaceRunner(
+            race,
+            entrants,
+            self._order,
+            self._runner.slots,
+            parallel=self._request.parallel,
+            runs_ahead=self._request.rate is None and self._rule is drop_trailing,
+            can_afford=can_afford,
+        )
+        async with aclosing(runner.steps()) as steps:
+            async for _ in steps:
+                await self._finish_decided(race, runner.unbuilt)
+        if race.wanted():
+            if is_racing and (leader := race.leader) in self._running and entrants[leader].rows:
+                await self._finish(await self._run_in_full(leader, *self._running[leader]))  # the reserve pays for it
+            if self._running:
+                raise self._reserve.error()
+
+    async def _finish_decided(self, race: Race[int], unbuilt: Mapping[int, AppError]) -> None:
+        is_over, remaining = not race.wanted(), set(race.remaining)
+        for number, (candidate, evaluation) in sorted(self._running.items()):
+            if number in unbuilt:
+                await self._finish(self._unbuilt(number, candidate, len(self._order), unbuilt[number]))
+            elif is_over or number not in remaining or len(race.entrant(number).scores) == race.size:
+                trial = self._runner.trial(number, candidate, evaluation, self._order[: race.requested(number)])
+                # A race for a target ends as soon as its winner is confirmed.
+                await self._finish(replace(trial, dropped=False) if remaining == {number} else trial)
+        self._give_up_if_hopeless()
+
+    async def _cap_dropped(self, numbers: Iterable[int]) -> None:
+        """Keep a lucky first batch from outranking the winner, for strategies and readers that only compare scores."""
+        if self._space.target is not None:  # higher scores than the winner's are expected
+            return
+        trials = [self.done[number] for number in numbers if number in self.done]
+        top = max((trial.score for trial in trials if not trial.dropped), default=0.0)
+        for trial in trials:
+            if trial.dropped and trial.score >= top and trial.score:
+                await self._finish(replace(trial, score=round(top - 0.01, 2) if top else 0.0))
+
+    @asynccontextmanager
+    async def _opened(self, candidates: Mapping[int, Candidate]) -> AsyncIterator[dict[int, BatchedEvaluation]]:
+        """Open the candidates' evaluations, and take over the trials that a resumed run has finished."""
+        evaluations: dict[int, BatchedEvaluation] = {}
+        # A race that has ended is not replayed. In one that has not, a dropped trial may get further this time.
+        has_ended = all(number in self._known for number in candidates)
+        try:
+            for number, candidate in candidates.items():
+                known = self._known.get(number)
+                evaluation = evaluations[number] = await self._runner.open(
+                    number,
+                    candidate.state,
+                    [self._space.demos[index] for index in candidate.collect] or self._space.examples,
+                    is_final=known is not None,
+                    keep_results=bool(candidate.collect),
+                )
+                if known is None or (known.dropped and not has_ended):
+                    self._running[number] = candidate, evaluation
+                else:
+                    await self._finish(self._restored(known, evaluation))
+            yield evaluations
+        finally:
+            for number, evaluation in evaluations.items():
+                self._running.pop(number, None)
+                self._runner.close(evaluation)
+
+    def _restored(self, known: Trial, evaluation: BatchedEvaluation) -> Trial:
+        """Add the per-example results that the checkpoint of an earlier release, or a very large one, leaves out."""
+        indexes = self._order[: known.examples]
+        if known.scores or not known.is_scored or not all(index in evaluation.rows for index in indexes):
+            return known
+        rebuilt = self._runner.trial(known.number, known.candidate, evaluation, indexes)
+        return replace(known, scores=rebuilt.scores, feedback=rebuilt.feedback, cost_usd=rebuilt.cost_usd)
+
+    def _is_unbuilt(self, number: int) -> bool:
+        return number in self.done and not self.done[number].scores
+
+    async def _run_in_full(self, number: int, candidate: Candidate, evaluation: BatchedEvaluation) -> Trial:
+        indexes = range(len(evaluation.examples))
+        try:
+            await evaluation.run(indexes)
+        except AppError as error:
+            return self._unbuilt(number, candidate, len(indexes), error)
+        return self._runner.trial(number, candidate, evaluation, indexes)
+
+    def _unbuilt(self, number: int, candidate: Candidate, examples: int, error: AppError) -> Trial:
+        """Return the trial of a state with which the program cannot be built, unless no other state would do."""
+        if number == 0:
+            raise error
+        if reason_of(error) == Reason.TAKES_NO_STATE and not self._may_select_model():
+            raise takes_no_state(self._program) from None
+        return Trial(
+            number=number, candidate=candidate, score=0.0, examples=examples, failed=examples, error=str(error)
+        )
+
+    async def _finish(self, trial: Trial) -> None:
+        is_new = trial.number not in self._known
+        if trial.number == 0 and is_new and trial.failed == trial.examples and self._is_setup_error(trial.error):
+            raise MeshError(
+                f"each example failed for a reason that no candidate can change: {trial.error}; fix it and start again"
+            )
+        if (target := self._space.target) is not None:
+            trial = replace(trial, meets_target=trial.is_scored and not trial.dropped and trial.score >= target)
+        self._running.pop(trial.number, None)
+        self.done[trial.number] = trial
+        if self._history is not None:
+            await self._history.add(trial, self._trials())
+        self._report()
+
+    def _may_select_model(self) -> bool:
+        """Whether a candidate may select another model than the base, which may work where that one fails."""
+        return bool(set(self._space.axes) - {"demos", "instructions"})
+
+    def _is_setup_error(self, error: str) -> bool:
+        """Return whether the error concerns a key, model or file, and no candidate could select another."""
+        return not self._may_select_model() and category_of_name(error.partition(":")[0]).severity is Severity.ERROR
+
+    def _give_up_if_hopeless(self) -> None:
+        if not self._may_select_model() and all(trial.failed == trial.examples for trial in self.done.values()):
+            running = self._running.items()
+            started = [self._runner.trial(number, one, rows, rows.rows) for number, (one, rows) in running if rows.rows]
+            if len(trials := [*self._trials(), *started]) >= HOPELESS_TRIALS:
+                self._require_success(trials)
+
+    def _require_success(self, trials: Sequence[Trial]) -> None:
+        """Raise MeshError if every example of these trials has failed."""
+        if all(trial.failed == trial.examples for trial in trials):
+            why = next((trial.error for trial in trials if trial.error), "")
+            raise MeshError(f"no example succeeded with any of {len(trials)} candidates: {why}; fix it and start again")
+
+    async def _repeat_early_failures(self) -> None:
+        """Try again the trials that failed entirely before any success, when no probe could reveal an outage."""
+        for trial in self._trials():
+            if trial.failed < trial.examples:
+                return
+            candidate = trial.candidate
+            examples = [self._space.demos[index] for index in candidate.collect] or self._space.examples
+            options = {"retry_failed": True, "keep_results": bool(candidate.collect)}
+            evaluation = await self._runner.open(trial.number, candidate.state, examples, is_final=False, **options)
+            try:
+                again = await self._run_in_full(trial.number, candidate, evaluation)
+            finally:
+                self._runner.close(evaluation)
+            if again.failed < again.examples:
+                await self._finish(again)
+
+    async def _test_best(self) -> None:
+        """Run the base and the best state on the test examples. If the budget ends, the finished pairs count."""
+        if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
+            return
+        self._is_testing = True
+        best, order = best_of(self._trials()).number, range(len(self._test))
+        evaluations = {
+            number: await self._runner.open(TEST_TRIALS + number, self.done[number].candidate.state, self._test)
+            for number in dict.fromkeys((0, best))
+        }
+        runner = RaceRunner(
+            Race(evaluations, len(order), score_all),
+            evaluations,
+            order,
+            self._runner.slots,
+            parallel=self._request.parallel,
+        )
+        try:
+            async with aclosing(runner.steps()) as steps:
+                async for _ in steps:
+                    if runner.unbuilt:
+                        return
+        finally:
+            for evaluation in evaluations.values():
+                self._runner.close(evaluation)
+            self._held_out = held_out.measure(self._test, evaluations[0].rows, evaluations[best].rows)
+
+    def _trials(self) -> list[Trial]:
+        return [self.done[number] for number in sorted(self.done)]
+
+    def _result(self) -> OptimisationResult:
+        trials = self._trials()
+        best = best_of(trials)
+        return OptimisationResult(
+            state=best.candidate.state,
+            score=best.score,
+            base_score=trials[0].score,
+            best=best.number,
+            trials=trials,
+            strategy=self._request.strategy,
+            train=len(self._space.demos),
+            examples=len(self._space.examples),
+            evaluated=self._runner.evaluated,
+            seconds=self._clock() - self._started,
+            run=None if self._history is None else self._run_id,
+            complete=self._budget_error is None,
+            spent=self._runner.spent,
+            mixed=self._runner.mixed(),
+            warnings=sorted(self._runner.warnings),
+            held_out=self._held_out,
+            target=self._space.target,
+            meets_target=best.meets_target,
+            trade_offs=trade_offs(trials) if self._space.compares_cost else [],
+        )
+
+    def _report_soon(self) -> None:
+        if self._clock() - self._reported_at >= REPORT_EVERY_S:
+            self._report()
+
+    def _report(self) -> None:
+        on_progress = self._request.on_progress if 0 in self.done or self._request.wait_out_outages else None
+        if on_progress is None and self._history is None:
+            return
+        self._reported_at, done = self._clock(), self._trials()
+        best = best_state(done)
+        running = [trial_progress.running(number, *one) for number, one in self._running.items()]
+        failures = merge_failures(
+            [*(trial.failures for trial in done), *(trial_progress.failures(one) for _, one in self._running.values())]
+        )
+        progress = OptimisationProgress(
+            done=len(done),
+            budget=self._max_trials,
+            best=0 if best is None else best.best,
+            score=0.0 if best is None else best.score,
+            base_score=0.0 if best is None else best.base_score,
+            evaluated=self._runner.evaluated,
+            seconds=self._clock() - self._started,
+            run=None if self._history is None else self._run_id,
+            spent=self._runner.spent,
+            waiting=self._runner.waiting,
+            failed=sum(trial.failed - sum(trial.failures.values()) for trial in done) + sum(failures.values()),
+            failures=failures,
+            trials=sorted(
+                [*(trial_progress.finished(trial) for trial in done if trial.is_scored), *filter(None, running)],
+                key=lambda one: one.number,
+            ),
+            is_testing=self._is_testing,
+            instruction_diffs=diff_instructions(self._space.base, self.done[best.best].candidate) if best else [],
+        )
+        if self._history is not None:
+            self._history.report(progress)
+        if on_progress is not None:
+            on_progress(progress)
+
+
+def _default_rule(space: Space) -> Rule:
+    if space.target is not None:
+        return partial(cheapest_on_target, target=space.target / 100)
+    return drop_dominated if space.compares_cost else drop_trailing
+
+
+def _prompt_prefix(candidate: Candidate) -> list[bytes]:
+    """Order candidates so that those with a common prompt prefix run one after another, while it is still cached."""
+    return [msgspec.json.encode(candidate.state.get(part), order="deterministic") for part in ("instructions", "demos")]
+
+
+def _repeat(number: int, candidate: Candidate, same: Trial) -> Trial:
+    note = f"{candidate.note}, as {same.number}".lstrip(", ")
+    return replace(same, number=number, candidate=replace(candidate, note=note))
+
+
+async def _run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines concurrently to their end, so that paid rows are kept, and then raise the first failure."""
+    for outcome in await asyncio.gather(*work, return_exceptions=True):
+        if outcome is not None:
+            raise outcome

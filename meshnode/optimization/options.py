@@ -1,0 +1,81 @@
+"""Declares the options of optimisations, as `meshnode.evaluation.options` does for evaluations."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, Any
+
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.options import (
+    FLAG,
+    FUNCTION,
+    INTEGER,
+    NUMBER,
+    STRINGS,
+    AttachedOptions,
+    DetachedOptions,
+    RunOptions,
+)
+from meshnode.optimization.results import OptimisationProgress
+
+
+class OptimisationOptions(RunOptions, total=False):
+    """The options of every optimisation. Once `budget_usd` is reached, the best state so far is the result.
+
+    strategy: the name of a search strategy. options: passed to it.
+    reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
+    max_trials: the number of candidates to try, including the base. budget: an alias of it.
+    train: labelled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
+    test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
+        from the demos' half if there is one; 0 for none.
+    race: drop candidates that trail, instead of scoring each on every example.
+    max_demos: the maximum per candidate; 0 for none.
+    instructions: alternatives to choose among.
+    variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
+    models: the mesh models to choose among. The base runs on the first, unless its own model is listed.
+    target: a score, such as 85. The result is then the cheapest state that reaches it, or else the best one.
+    base: the initial state; by default, the promoted one. A resumed run keeps its own.
+    parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all workers.
+    rate: total program runs per second, including retries; None for no limit.
+    threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
+    seed: seeds all random choices.
+    checkpoint_every: the number of trials between two checkpoints.
+    """
+
+    strategy: str
+    reflection_model: str | None
+    options: Mapping[str, Any]
+    max_trials: Annotated[int, INTEGER]
+    budget: Annotated[int, INTEGER]
+    train: "Examples | None"
+    test: "Examples | None"
+    test_share: Annotated[float, NUMBER]
+    race: Annotated[bool, FLAG]
+    max_demos: Annotated[int, INTEGER]
+    instructions: Annotated[Iterable[str] | None, STRINGS]
+    variables: Mapping[str, Any] | Iterable[str] | None
+    models: Annotated[Iterable[str] | None, STRINGS]
+    target: Annotated[float | None, NUMBER.or_none()]
+    base: Any
+    parallel: Annotated[int | None, INTEGER.or_none()]
+    rate: Annotated[float | None, NUMBER.or_none()]
+    threshold: Annotated[float, NUMBER]
+    seed: int
+    checkpoint_every: Annotated[int, INTEGER]
+
+
+class OptimizeOptions(OptimisationOptions, AttachedOptions, total=False):
+    """The options of `optimize`.
+
+    metric: the name of a metric, or a callable that this process computes.
+    on_progress: called after each trial, and periodically. on_run: called with the id of a saved run before it starts.
+    """
+
+    metric: str | Metric
+    on_progress: Annotated[Callable[[OptimisationProgress], None] | None, FUNCTION]
+    on_run: Annotated[Callable[[str], None] | None, FUNCTION]
+
+
+class DetachedOptimizeOptions(OptimisationOptions, DetachedOptions, total=False):
+    """The options of `detached.optimize`. metric: the name of a metric."""
+
+    metric: str

@@ -1,0 +1,185 @@
+"""Promotes program states, rolls them back, and calls programs with their promoted state.
+
+await node.programs.promote("qa", result.state)
+(await node.programs.call("qa", {"question": "Why?"})).prediction
+await node.programs.rollback("qa")
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import zlib
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from consensus.machines.promotions import MAX_LABEL, MAX_STATE_BYTES, Command, HistoryEntry, Promote, RollBack
+from meshnode.core.audit import audit, current_actor
+from meshnode.core.text.json_text import to_json
+from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, RemoteError, TooLarge
+from meshnode.evaluation.pinning import require_model
+from meshnode.evaluation.promoted_state import BARRIER_S, EMPTY, digest_of, starting_promotion
+from meshnode.evaluation.single_call import ProgramResponse, call_program
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.mesh import Mesh
+from meshnode.optimization.demos import Selection
+from meshnode.optimization.results import OptimisationResult
+from meshnode.optimization.state_precheck import require_loadable
+from meshnode.programs.app import App
+from meshnode.programs.state_validation import split_model
+from meshnode.recovery import Reason
+
+
+class PromotionChange(msgspec.Struct, frozen=True):
+    """A promotion or rollback, and the version that it made current; 0 means that no state is promoted.
+
+    source: the run or file of that version. by: the author of the change. at: its time, in ISO 8601.
+    """
+
+    action: str
+    version: int
+    digest: str
+    source: str
+    by: str
+    at: str
+
+
+class Programs:
+    """The mesh's programs. app(): this node's app. timeout_of(program): the default time limit of a call."""
+
+    def __init__(self, mesh: Mesh, app: Callable[[], App | None], timeout_of: Callable[[str], float]) -> None:
+        self._mesh = mesh
+        self._app = app
+        self._timeout_of = timeout_of
+
+    def names(self) -> list[str]:
+        """Return the programs of this node's app and of all members that have not left, sorted."""
+        offered = {name for one in self._mesh.members() if one.state != "left" for name in one.programs}
+        return sorted(offered.union(app.offered if (app := self._app()) is not None else ()))
+
+    async def call(
+        self,
+        program: str,
+        inputs: Mapping[str, Any],
+        *,
+        state: Any = None,
+        timeout_s: float | None = None,
+        user: str = "",
+        on_warning: Callable[[str], None] | None = None,
+    ) -> ProgramResponse:
+        """Run a program once, with its promoted state unless `state` is given. user: who pays for its model requests.
+
+        on_warning: receives the ways in which the call differed from one Python process, which are also logged.
+
+        Raises RemoteError if the program raised, MeshTimeout, BudgetUsedUp, UnknownMethod or Unreachable.
+        """
+        timeout_s = self._timeout_of(program) if timeout_s is None else timeout_s
+        try:
+            return await call_program(
+                self._mesh, program, inputs, state=state, timeout_s=timeout_s, user=user, on_warning=on_warning
+            )
+        except RemoteError as error:
+            raise error.__cause__ or error from None
+
+    async def promote(self, program: str, state: Any, *, source: str = "") -> PromotionChange:
+        """Make a state the program's default on every node. source: a label for the history.
+
+        state: as for `evaluate`, or the result of `optimize` or `demos.select`.
+
+        Raises InvalidInput if the program cannot load it, TooLarge, UnknownMethod, NoLeader or OutcomeUnknown.
+        """
+        data = to_json(_state_of(state))
+        compressed = await asyncio.to_thread(zlib.compress, data)
+        if len(compressed) > MAX_STATE_BYTES:
+            raise TooLarge(f"a promoted state has at most {MAX_STATE_BYTES >> 10} KiB when compressed; use fewer demos")
+        own, model = split_model(None if data == EMPTY else data)
+        if model:
+            await self._check_model(model)
+        await require_loadable(self._mesh, program, own)
+        command = Promote(program, compressed, digest_of(data), source[-MAX_LABEL:], _author(), time.time())
+        return await self._commit("program.promote", command)
+
+    async def rollback(self, program: str) -> PromotionChange:
+        """Return to the version before the current one. Raises InvalidInput, NoLeader or OutcomeUnknown."""
+        return await self._commit("program.rollback", RollBack(program, _author(), time.time()))
+
+    async def history(self, program: str) -> list[PromotionChange]:
+        """Return the latest changes, newest first. Raises NoLeader if the shared state is unknown."""
+        await starting_promotion(self._mesh, program)
+        return [_change_of(entry) for entry in reversed(self._mesh.state.machine.promotions.of(program).history)]
+
+    async def _check_model(self, model: str) -> None:
+        nodes = (one for one in self._mesh.members() if one.role == "node" and one.state != "left")
+        if old := sorted(one.name for one in nodes if not one.applies_state_model):
+            raise InvalidInput(f"this state names a model, which earlier releases ignore; upgrade {', '.join(old)}")
+        await require_model(self._mesh, model)
+
+    async def _commit(self, action: str, command: Command) -> PromotionChange:
+        state = self._mesh.state
+        try:
+            entry = await state.propose(command)
+        except OutcomeUnknown:
+            audit(action, target=command.program, outcome="unknown")
+            raise
+        except InvalidInput as error:
+            if error.reason != Reason.NEEDS_UPGRADE:
+                raise
+            raise InvalidInput(
+                "promotion is available once all nodes are upgraded; see `meshnode members --releases`"
+            ) from None
+        assert isinstance(entry, HistoryEntry), "a promotion command must return the latest change"
+        audit(action, target=command.program, version=entry.version, digest=entry.digest, source=entry.source)
+        with suppress(MeshError):  # so that the next call at this node sees it
+            await state.barrier("linearizable", BARRIER_S)
+        return _change_of(entry)
+
+
+class BlockingPrograms:
+    """`Programs` for blocking code. run: runs a coroutine on the node's loop and waits for it."""
+
+    def __init__(self, run: Callable[[Coroutine[Any, Any, Any]], Any], programs: Programs) -> None:
+        self._run = run
+        self._programs = programs
+
+    def call(self, program: str, inputs: Mapping[str, Any], **options: Any) -> ProgramResponse:
+        """Run a program once; see `Programs.call`."""
+        response: ProgramResponse = self._run(self._programs.call(program, inputs, **options))
+        return response
+
+    def promote(self, program: str, state: Any, *, source: str = "") -> PromotionChange:
+        """Make a state the program's default on every node; see `Programs.promote`."""
+        change: PromotionChange = self._run(self._programs.promote(program, state, source=source))
+        return change
+
+    def rollback(self, program: str) -> PromotionChange:
+        """Return to the version before the current one."""
+        change: PromotionChange = self._run(self._programs.rollback(program))
+        return change
+
+    def history(self, program: str) -> list[PromotionChange]:
+        """Return the latest changes, newest first."""
+        return list(self._run(self._programs.history(program)))
+
+
+def _state_of(given: Any) -> dict[str, Any]:
+    """Return a state as a dict, extracting it if given an optimisation or demo selection result, or its JSON."""
+    if isinstance(given, OptimisationResult):
+        return given.state
+    if isinstance(given, Selection):
+        return {"demos": given.demos}
+    state = dict(state_as_object(given))
+    return state["state"] if {"score", "trials"} <= state.keys() and isinstance(state.get("state"), dict) else state
+
+
+def _author() -> str:
+    actor = current_actor()
+    return f"{actor.claimed_user} ({actor.name})" if actor.claimed_user else actor.name
+
+
+def _change_of(entry: HistoryEntry) -> PromotionChange:
+    at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="seconds")
+    return PromotionChange(entry.action, entry.version, entry.digest, entry.source, entry.by, at)

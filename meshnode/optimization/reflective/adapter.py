@@ -1,0 +1,193 @@
+"""Runs GEPA's blocking loop in a thread, and turns each of its calls into a request for the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import queue
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
+
+from gepa.api import optimize
+from gepa.core.adapter import EvaluationBatch
+from gepa.proposer.reflective_mutation.reflection_lm import ReflectionProposal
+from gepa.strategies.instruction_proposal import InstructionProposalSignature
+
+from meshnode.evaluation.results import Row
+from meshnode.optimization.reflective.records import Example, records_for
+from meshnode.optimization.reflective.reflection_tasks import Reflection
+from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
+
+#: Instructions by predictor name; GEPA calls this a candidate.
+Texts: TypeAlias = dict[str, str]
+
+
+class RunMinibatches(NamedTuple):
+    """A request for the rows of each candidate on its examples. are_parents: GEPA will reflect on these rows."""
+
+    batches: Sequence[tuple[Texts, Sequence[Example]]]
+    are_parents: bool
+
+
+class Reflect(NamedTuple):
+    """A request for the response to each prompt, or None where it failed."""
+
+    reflections: Sequence[Reflection]
+
+
+class Validate(NamedTuple):
+    """A request for a candidate's score on each validation example. parent: counts validated candidates from 0."""
+
+    texts: Texts
+    parent: int
+
+
+Request: TypeAlias = RunMinibatches | Reflect | Validate
+
+
+class _Closed(BaseException):
+    """Unwinds GEPA, which catches every `Exception` around a reflection."""
+
+
+class GepaThread:
+    """One GEPA search. Call `next_request` and `respond` in turn, on the event loop.
+
+    scores: those of `first` on the validation examples. patience: the steps without a promising child that end it.
+    """
+
+    def __init__(
+        self,
+        first: Texts,
+        scores: Sequence[float],
+        train: Sequence[Example],
+        *,
+        width: int,
+        minibatch: int,
+        patience: int,
+        seed: int,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._requests: asyncio.Queue[Request | Exception | None] = asyncio.Queue()
+        self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        adapter = _Adapter(self, scores)
+        options = {
+            "adapter": adapter,
+            "reflection_strategy": adapter,
+            "selection_strategy": adapter,
+            "logger": adapter,
+            "callbacks": [adapter],
+            "sampling_strategy": WideSampling(width, minibatch),
+            "reflection_minibatch_size": minibatch,
+            "stop_callbacks": lambda _: adapter.idle_steps >= patience,
+            "perfect_score": 1.0 if max(scores) <= 1 else math.inf,
+            "track_best_outputs": False,
+            "seed": seed,
+        }
+        arguments = first, list(train), list(range(len(scores)))
+        threading.Thread(target=self._run, args=arguments, kwargs=options, name="gepa", daemon=True).start()
+
+    async def next_request(self) -> Request | None:
+        """Wait for GEPA's next request, or None once it has ended."""
+        request = await self._requests.get()
+        if isinstance(request, Exception):
+            raise request
+        return request
+
+    def respond(self, response: Any) -> None:
+        """Let GEPA continue."""
+        self._responses.put(response)
+
+    def close(self) -> None:
+        """End the thread at its next request."""
+        self._responses.put(_Closed)
+
+    def call(self, request: Request) -> Any:
+        """Send a request from GEPA's thread, and wait for the response."""
+        self._send(request)
+        if (response := self._responses.get()) is _Closed:
+            raise _Closed
+        return response
+
+    def _run(self, *arguments: Any, **options: Any) -> None:
+        try:
+            optimize(*arguments, **options)
+        except _Closed:
+            return
+        except Exception as error:
+            self._send(error)
+        else:
+            self._send(None)
+
+    def _send(self, request: Request | Exception | None) -> None:
+        with suppress(RuntimeError):  # the loop is closed, and so is this search
+            self._loop.call_soon_threadsafe(self._requests.put_nowait, request)
+
+
+class _Adapter(BestNewChild):
+    """GEPA's adapter, reflection strategy, selection strategy, callback and logger."""
+
+    propose_new_texts = None  # GEPA would call it for one proposal at a time
+
+    def __init__(self, thread: GepaThread, first_scores: Sequence[float]) -> None:
+        self._call = thread.call
+        self._first_scores = first_scores
+        self._are_parents = True
+        self._chosen_parent: int | None = None
+        self.idle_steps = 0
+
+    def on_iteration_start(self, _event: Mapping[str, Any]) -> None:
+        self.idle_steps += 1
+
+    def on_evaluation_start(self, event: Mapping[str, Any]) -> None:
+        self._are_parents = event["candidate_idx"] is not None
+
+    def select(self, proposals: list[Any], state: Any, acceptance_criterion: Any) -> list[Any]:
+        chosen = super().select(proposals, state, acceptance_criterion)
+        if chosen:
+            self._chosen_parent, self.idle_steps = chosen[0].parent_program_ids[0], 0
+        return chosen
+
+    def evaluate(self, *_arguments: Any, **_options: Any) -> EvaluationBatch[Any, Any]:
+        """Return the scores of the first candidate. All others go through `batch_evaluate`."""
+        return _batch_of(self._first_scores)
+
+    def batch_evaluate(self, items: list[tuple[Texts, list[Any]]], **_options: Any) -> list[EvaluationBatch[Any, Any]]:
+        if (parent := self._chosen_parent) is not None:
+            self._chosen_parent = None
+            return [_batch_of(self._call(Validate(items[0][0], parent)))]
+        results: list[list[Row]] = self._call(RunMinibatches(items, self._are_parents))
+        return [
+            _batch_of([row.score for row in rows], list(zip(examples, rows, strict=True)))
+            for (_, examples), rows in zip(items, results, strict=True)
+        ]
+
+    def make_reflective_dataset(self, candidate: Texts, batch: Any, names: list[str]) -> dict[str, list[Any]]:
+        return {name: records_for(name if len(candidate) > 1 else None, batch.trajectories) for name in names}
+
+    def reflect_many(self, jobs: list[tuple[Texts, Any, list[str]]]) -> list[tuple[ReflectionProposal, _Adapter]]:
+        wanted = {
+            (job, name): Reflection(name, texts[name], _prompt(texts[name], records[name]))
+            for job, (texts, records, names) in enumerate(jobs)
+            for name in names
+            if records[name]
+        }
+        proposals = [ReflectionProposal(new_texts={}, prompts={}, raw_lm_outputs={}) for _ in jobs]
+        for (job, name), response in zip(wanted, self._call(Reflect(list(wanted.values()))), strict=True):
+            text = InstructionProposalSignature.output_extractor((response or "").strip())["new_instruction"]
+            if text and text != jobs[job][0][name]:
+                proposals[job].new_texts[name] = text
+        return [(proposal, self) for proposal in proposals]
+
+    def log(self, _message: str) -> None:
+        """Discard GEPA's commentary: the run's trials and rows have the same facts."""
+
+
+def _batch_of(scores: Sequence[float], trajectories: list[Any] | None = None) -> EvaluationBatch[Any, Any]:
+    return EvaluationBatch(outputs=[None] * len(scores), scores=list(scores), trajectories=trajectories)
+
+
+def _prompt(instructions: str, records: Sequence[Mapping[str, Any]]) -> str:
+    fields = {"current_instruction_doc": instructions, "dataset_with_feedback": records}
+    return str(InstructionProposalSignature.prompt_renderer(fields))

@@ -1,0 +1,284 @@
+"""The validated request for an optimisation, and the `prepare` step that attached and detached ones share."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+import random
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+import structlog
+
+from meshnode.core.serialization import pack
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.budget_check import warn_of_budget_gaps
+from meshnode.evaluation.dataset import Examples, read_all
+from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.options import check_program_and_metric, validated
+from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.request import PreparedRun, RunRequest, normalized
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.mesh import Mesh
+from meshnode.optimization import registry
+from meshnode.optimization.base_state import default_base, on_listed_model, stored_version
+from meshnode.optimization.demo_groups import group_demos
+from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
+from meshnode.optimization.held_out import Example, split_off, unseen
+from meshnode.optimization.history import KIND, VERSION
+from meshnode.optimization.options import OptimizeOptions
+from meshnode.optimization.reflective.precheck import check_reflection
+from meshnode.optimization.reflective.strategy import Gepa
+from meshnode.optimization.results import OptimisationProgress
+from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
+from meshnode.optimization.state_precheck import check_candidates, check_models, takes_state
+from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
+from meshnode.programs.state_validation import MODEL
+from meshnode.runs.store.runs import NAME
+
+log = structlog.get_logger("meshnode.optimisation")
+
+MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
+
+
+class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
+    """The values of `OptimizeOptions`, with their defaults."""
+
+    strategy: str = "random"
+    options: Mapping[str, Any] = {}
+    reflection_model: str | None = None
+    max_trials: int = 20
+    train: Examples | None = None
+    test: Examples | None = None
+    test_share: float = 0.25
+    race: bool = True
+    max_demos: int = 8
+    instructions: tuple[str, ...] = ()
+    variables: Mapping[str, Any] = {}
+    models: tuple[str, ...] = ()
+    target: float | None = None
+    base: State | None = None
+    parallel: int | None = None
+    rate: float | None = None
+    threshold: float = 1.0
+    seed: int = 0
+    checkpoint_every: int = 5
+    metric: str | Metric = "exact"
+    on_progress: Callable[[OptimisationProgress], None] | None = None
+    on_run: Callable[[str], None] | None = None
+
+
+class PreparedSearch(NamedTuple):
+    """An optimisation that is ready to start. max_trials: fewer than requested if the space is that small."""
+
+    run: PreparedRun
+    space: Space
+    strategy: Strategy
+    test: Sequence[Mapping[str, Any]]
+    max_trials: int
+
+
+def optimisation_request(program: str, options: Mapping[str, Any]) -> OptimisationRequest:
+    """Validate the arguments of `optimize`. Raises InvalidInput."""
+    check_program_and_metric(program, options.get("metric", "exact"))
+    fields = normalized(validated("optimize", OptimizeOptions, options, budget_means="max_trials"))
+    fields["instructions"] = _as_tuple(fields.get("instructions"))
+    fields["models"] = tuple(dict.fromkeys(_as_tuple(fields.get("models"))))
+    fields["target"] = None if fields.get("target") is None else float(fields["target"])
+    fields["variables"] = by_name(fields.get("variables"))
+    if fields.get("base") is not None:
+        fields["base"] = _as_json(state_as_object(fields["base"]))
+    if (reflection_model := fields.get("reflection_model")) is not None:
+        if fields.get("strategy") != "gepa":
+            raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
+        fields["options"] = {**fields.get("options", {}), "reflection_model": reflection_model}
+    request = OptimisationRequest(**fields)
+    if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
+        raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
+    if not 0 <= request.test_share < 0.5:
+        raise InvalidInput(f"test_share must be at least 0 and below 0.5, not {request.test_share}")
+    if request.target is not None and not 1 <= request.target < math.inf:
+        raise InvalidInput(f"target is {request.target:g}; give a score in points, such as 85 for 85 % correct")
+    if 1 < len(request.models) >= request.max_trials:
+        raise InvalidInput(f"max_trials must be above the number of models, {len(request.models)}, to try them all")
+    return request
+
+
+async def prepare(
+    mesh: Mesh,
+    program: str,
+    examples: Examples,
+    request: OptimisationRequest,
+    pins: Pins | None,
+    version: int = SEARCH_VERSION,
+    *,
+    check_s: float | None = None,
+) -> PreparedSearch:
+    """Read the data, build the search space, and pin the base and the variables of a new run. Stores nothing.
+
+    version: of a new run; see `Space.version`. check_s: how long to wait for a worker to check the candidates.
+
+    Raises InvalidInput (nothing to vary, candidates that cannot be applied, bad data, unknown strategy), UnknownMethod
+    (no such model), Unreachable or NoLeader.
+    """
+    if pins and request.variables:
+        await mesh.state.synced()
+    variables = domains(request.variables, pins.described() if pins else ())
+    models, base = request.models, request.base
+    if base is None:
+        base = await default_base(mesh, program, request.run, request.runs, models)
+    base = on_listed_model(base, models)
+    if models and request.run is None:
+        await check_models(mesh, models)
+    scored = await read_all(examples)
+    if not scored:
+        raise InvalidInput("the data set is empty; give at least one example")
+    if pins and request.budget_usd is not None and MODEL not in base:
+        await warn_of_budget_gaps(mesh, program, request.tags)
+    train, max_demos, instructions = request.train, request.max_demos, request.instructions
+    if (
+        (variables or len(models) > 1)
+        and (max_demos > 0 or instructions)
+        and not await _takes_state(mesh, program, request)
+    ):
+        if instructions:
+            log.warning(f"program {program!r} takes no instructions, so only variables and models are tried")
+        train, max_demos, instructions = None, 0, ()
+    if isinstance(request.run, str):
+        version = await stored_version(request.run, request.runs)
+    reflects = request.strategy == "gepa"
+    scored, training, test = await _divide(scored, train, max_demos > 0 or reflects, request, version)
+    has_groups = version > 1 and max_demos > 0 and bool(training)
+    space = Space(
+        base=dict(base),
+        demos=training,
+        max_demos=max_demos,
+        instructions=instructions,
+        variables=variables,
+        examples=scored,
+        version=version,
+        groups=await asyncio.to_thread(group_demos, training, max_demos) if has_groups else None,
+        models=models,
+        target=request.target,
+    )
+    if not space.axes and not reflects:
+        raise InvalidInput(
+            "nothing to optimise: allow demos (max_demos), or give instructions, variables or models to try"
+        )
+    strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
+    is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)
+    if version > 1 and is_built_in and request.max_trials > 1:  # a plug-in may propose states of any shape
+        with suppress(TimeoutError):
+            async with asyncio.timeout(check_s):
+                await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
+    if isinstance(strategy, Gepa):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(check_s):
+                await check_reflection(mesh, program, space, request, strategy.reflection_model)
+    max_trials = request.max_trials
+    identity = {**_resume_settings(request, space), "examples": _digest(scored), "train": _digest(training)}
+    if version > 1:
+        # An earlier release would replay other candidates. The suffix makes it refuse the run.
+        identity |= {"examples": f"{identity['examples']} v{version}", "race": request.race, "test": _digest(test)}
+        if (size := size_of(space)) is not None and is_built_in:
+            strategy = _without_repeats(strategy, space, request)
+            if max_trials <= size <= MAX_FIELD and request.run is None:
+                log.warning(
+                    f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all"
+                )
+            max_trials = min(max_trials, size + 1)
+    details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
+    if pins and request.pin_variables and request.run is None:
+        details[PINNED] = await pins.variables()
+    return PreparedSearch(PreparedRun(KIND, program, identity, details), space, strategy, test, max_trials)
+
+
+async def _divide(
+    examples: list[Example], train: Examples | None, needs_train: bool, request: OptimisationRequest, version: int
+) -> tuple[list[Example], list[Example], list[Example]]:
+    """Return the scoring set, the demo source and the test set."""
+    is_halved = train is None and needs_train
+    scored, training = (
+        _split(examples, request.seed) if is_halved else (examples, [] if train is None else await read_all(train))
+    )
+    if request.test is not None:
+        if version == 1:
+            raise InvalidInput(
+                "an earlier release started this run without a test set; leave it out, or start a new run"
+            )
+        given = await read_all(request.test)
+        if not (test := unseen(given, [*scored, *training])):
+            raise InvalidInput("the test set has no example that the search does not use; give separate examples")
+        if len(test) < len(given):
+            log.warning(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
+        return scored, training, test
+    count = int(request.test_share * len(examples)) if version > 1 else 0
+    if is_halved:
+        training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
+    else:
+        scored, test = split_off(scored, count, training, request.seed)
+    return scored, training, test
+
+
+def _without_repeats(strategy: Strategy, space: Space, request: OptimisationRequest) -> Strategy:
+    rng = random.Random(f"finite {request.seed}")
+    if isinstance(strategy, Beam | Genetic):
+        return WithoutRepeats(space, rng, strategy)
+    return WithoutRepeats(space, rng, batch=request.options.get("batch", MAX_FIELD))
+
+
+def _as_tuple(given: Any) -> tuple[str, ...]:
+    return (given,) if isinstance(given, str) else tuple(given or ())
+
+
+def _as_json(base: State) -> dict[str, Any]:
+    try:
+        digest(base)
+    except (TypeError, msgspec.MsgspecError) as error:
+        raise InvalidInput(f"base: a state must be JSON-serializable, with string keys ({error})") from None
+    return dict(base)
+
+
+async def _takes_state(mesh: Mesh, program: str, request: OptimisationRequest) -> bool:
+    return await takes_state(
+        mesh, program, distributed=request.distributed, tags=request.tags, timeout_s=request.task_timeout_s
+    )
+
+
+def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
+    """Split examples into (scoring set, demo source)."""
+    if len(examples) < 2:
+        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
+    order = random.Random(seed).sample(range(len(examples)), len(examples))
+    training = set(order[: len(examples) // 2])
+    return (
+        [example for index, example in enumerate(examples) if index not in training],
+        [example for index, example in enumerate(examples) if index in training],
+    )
+
+
+def _resume_settings(request: OptimisationRequest, space: Space) -> dict[str, Any]:
+    """Return the settings that must match when the run is resumed."""
+    metric = request.metric
+    return {
+        "strategy": request.strategy,
+        "options": dict(request.options),
+        "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
+        "seed": request.seed,
+        "threshold": request.threshold,
+        "max_demos": space.max_demos,
+        "instructions": list(space.instructions),
+        "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},
+        "base": digest(space.base),
+        **({"models": list(space.models), "target": space.target} if space.models or space.target else {}),
+    }
+
+
+def _digest(examples: Sequence[Mapping[str, Any]]) -> str:
+    running = hashlib.sha256()
+    for index, example in enumerate(examples):
+        running.update(pack(dict(example), name=f"example {index}"))
+    return f"{len(examples)} ({running.hexdigest()[:16]})"

@@ -1,0 +1,63 @@
+"""Selects the trials that show what each step in cost buys in score."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+
+from meshnode.evaluation.intervals import MeanInterval
+from meshnode.optimization.search_space import Trial, best_of
+from meshnode.programs.state_validation import MODEL
+
+
+class TradeOff(msgspec.Struct, frozen=True, kw_only=True):
+    """A trial's score on the examples that it saw, with its 95 % interval, against its cost.
+
+    model: None for the program's own. usd_per_1000: the model cost of 1,000 program runs; None if unknown.
+    """
+
+    trial: int
+    model: str | None
+    demos: int
+    score: float
+    interval: tuple[float, float] | None
+    examples: int
+    usd_per_1000: float | None
+
+
+def trade_offs(trials: Sequence[Trial]) -> list[TradeOff]:
+    """Return the best trial, the best of each model, and each that beats all cheaper ones; the cheapest first.
+
+    Trials are compared by the low end of their intervals, so a lucky first batch does not count as a high score.
+    """
+    points = [_point(trial) for trial in trials if trial.is_scored and trial.failed < trial.examples]
+    points.sort(key=lambda one: (one.usd_per_1000 or 0.0, -_low(one), one.trial))
+    shown, record = {best_of(trials).number}, -math.inf
+    for point in points:
+        if _low(point) > record:
+            shown.add(point.trial)
+            record = _low(point)
+    for model in {point.model for point in points}:
+        shown.add(max((point for point in points if point.model == model), key=_low).trial)
+    return [point for point in points if point.trial in shown]
+
+
+def _point(trial: Trial) -> TradeOff:
+    interval, state, usd = MeanInterval(), trial.candidate.state, trial.usd_per_1000
+    for index, score in trial.scores.items():
+        interval.add(b"%d" % index, score)
+    return TradeOff(
+        trial=trial.number,
+        model=state.get(MODEL),
+        demos=len(state.get("demos", ())),
+        score=trial.mean,
+        interval=interval.bounds(),
+        examples=trial.examples,
+        usd_per_1000=None if usd is None else round(usd, 6),
+    )
+
+
+def _low(point: TradeOff) -> float:
+    return point.score if point.interval is None else point.interval[0]

@@ -1,0 +1,185 @@
+"""Creates the evaluations of an optimisation, turns their rows into trials, and adds up what they have in common."""
+
+from __future__ import annotations
+
+import dataclasses
+import heapq
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from meshnode.core.serialization import pack
+from meshnode.core.text.json_text import to_json
+from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
+from meshnode.evaluation.coordinator import Settings
+from meshnode.evaluation.outage_handler import GoodExample, GoodExamples
+from meshnode.evaluation.race_runner import slots_for
+from meshnode.evaluation.results import Row, Spent, percent, plain
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.scheduler.plan import SchedulerLimits
+from meshnode.mesh import Mesh
+from meshnode.optimization.rate_limiter import RunRateLimiter
+from meshnode.optimization.request import OptimisationRequest
+from meshnode.optimization.results import merge_failures
+from meshnode.optimization.search_space import Candidate, State, Trial
+from meshnode.programs.state_validation import MODEL, split_model
+
+MAX_FEEDBACK, FEEDBACK_CHARACTERS = 16, 500  # per trial, and per example
+HEDGE_SAMPLES = 4  # a batch can be as small as 8 examples
+
+
+class TrialRunner:
+    """The evaluations of one run. on_change: called when one of them makes progress.
+
+    spent: by the whole run. warnings: those of all evaluations.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        program: str,
+        request: OptimisationRequest,
+        run: OpenRun | None,
+        run_id: str,
+        pinned: Mapping[str, Any] | None,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.spent: Spent | None = None
+        self.warnings: set[str] = set()
+        self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
+        self._pinned, self._on_change = pinned, on_change
+        self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
+        self._good_examples: defaultdict[str, GoodExamples] = defaultdict(
+            GoodExamples
+        )  # by model: each has its outages
+        self._conditions = Conditions()
+        self._open: dict[BatchedEvaluation, State | None] = {}  # None: it does not run the program
+        self._evaluated = 0
+
+    def settings(self, state: State, seed: int) -> Settings:
+        """Return the settings that evaluate a state. With one seed, concurrent states would pick the same nodes."""
+        request, limits = self._request, SchedulerLimits(hedge_samples=HEDGE_SAMPLES)
+        return Settings(
+            metric=request.metric,
+            distributed=request.distributed,
+            state=to_json(state) if state else None,
+            pinned=self._pinned,
+            tags=request.tags,
+            task_timeout_s=request.task_timeout_s,
+            retry_timeouts=False,
+            # Earlier releases stored the rows whose judge in this process ran out of budget as failed.
+            retry_failed=callable(request.metric),
+            wait_out_outages=request.wait_out_outages,
+            keep_results=False,
+            run_id=self._run_id,
+            # Hedged requests would waste the rate limit.
+            limits=limits if self._pace is None else dataclasses.replace(limits, hedge_factor=0.0),
+            seed=request.seed + seed,
+            pace=self._pace,
+            good_examples=self._good_examples[str(state.get(MODEL))],
+            cache=request.target is None and len(request.models) < 2,  # a cached response would hide its cost
+        )
+
+    async def open(
+        self,
+        slot: int,
+        state: State,
+        examples: Sequence[Mapping[str, Any]],
+        *,
+        is_final: bool = False,
+        is_program: bool = True,
+        **changes: Any,
+    ) -> BatchedEvaluation:
+        """Return a state's evaluation with its stored rows; `close` it afterwards.
+
+        slot: the trial number under which its rows are stored. is_final: see `BatchedEvaluation.load`.
+        is_program: False if its rows are not program runs. changes: to its settings.
+        """
+        settings = msgspec.structs.replace(self.settings(state, slot), **changes)
+        evaluation = BatchedEvaluation(self._mesh, self._program, examples, settings, self._run, slot)
+        await evaluation.load(is_final=is_final)
+        good = next((examples[row.index] for row in evaluation.rows.values() if row.error is None), None)
+        if is_program and good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):
+            good_examples.append(GoodExample(good, pack(dict(good)), split_model(settings.state)[0], None))
+        evaluation.on_change.append(lambda: self._changed(evaluation))
+        self._open[evaluation] = state if is_program else None
+        return evaluation
+
+    def close(self, evaluation: BatchedEvaluation) -> None:
+        """Record an evaluation's conditions, except the variables that its state sets."""
+        if (state := self._open.pop(evaluation)) is None:
+            return
+        own = state.get("variables") or ()
+        self._evaluated += evaluation.evaluated
+        for _, row in sorted(evaluation.rows.items()):
+            facts = (UNRECORDED,) if row.facts is None else row.facts
+            self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
+
+    def slots(self) -> int:
+        """Return the number of worker slots that can run the program."""
+        return slots_for(self._mesh, self._program, self._request.tags)
+
+    def has_called(self, model: str) -> bool:
+        """Return whether a closed evaluation has sent a request to this model."""
+        return model in self._conditions.describe().get("models", ())
+
+    def mixed(self) -> list[str]:
+        """Return the conditions that have changed."""
+        return mixed(self._conditions.describe())
+
+    @property
+    def evaluated(self) -> int:
+        """The program runs so far, excluding resumed ones."""
+        opened = [one for one, state in self._open.items() if state is not None]
+        running = (batch.done for one in opened for batch in one.running.values())
+        return self._evaluated + sum(one.evaluated for one in opened) + sum(running)
+
+    @property
+    def waiting(self) -> str | None:
+        """Why rows are slow, if that is known."""
+        return next((batch.waiting for one in self._open for batch in one.running.values() if batch.waiting), None)
+
+    def trial(self, number: int, candidate: Candidate, evaluation: BatchedEvaluation, indexes: Iterable[int]) -> Trial:
+        """Summarize an evaluation's rows with these indexes."""
+        rows = [evaluation.rows[index] for index in sorted(indexes)]
+        errors = [_feedback(row) for row in rows if row.error is not None]
+        worst = heapq.nsmallest(MAX_FEEDBACK, filter(_feedback, rows), key=lambda row: row.score)
+        costs = [evaluation.costs[row.index] for row in rows if row.index in evaluation.costs]
+        return Trial(
+            number=number,
+            candidate=candidate,
+            score=percent(sum(row.score for row in rows), len(rows)),
+            examples=len(rows),
+            failed=len(errors),
+            demos=self._solved(evaluation.examples, rows) if candidate.collect else [],
+            error=errors[0] if errors else "",
+            failures=merge_failures({error: 1} for error in errors),
+            dropped=len(rows) < len(evaluation.examples),
+            scores={} if candidate.collect else {row.index: row.score for row in rows},
+            feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
+            cost_usd=round(math.fsum(costs), 9) if costs else None,
+            spent_usd=None if self.spent is None else self.spent.usd,
+        )
+
+    def _solved(self, examples: Sequence[Mapping[str, Any]], rows: Sequence[Row]) -> list[dict[str, Any]]:
+        return [
+            plain({**examples[row.index], **row.prediction})
+            for row in rows
+            if row.error is None and row.score >= self._request.threshold and isinstance(row.prediction, Mapping)
+        ]
+
+    def _changed(self, evaluation: BatchedEvaluation) -> None:
+        totals = [self.spent, *(batch.spent for batch in evaluation.running.values())]  # each is that of the whole run
+        if evaluation.last is not None:
+            totals.append(evaluation.last.spent)
+        self.warnings |= evaluation.warnings
+        self.spent = max(filter(None, reversed(totals)), key=lambda spent: (spent.calls, spent.usd), default=None)
+        self._on_change()
+
+
+def _feedback(row: Row) -> str:
+    return row.feedback if row.error is None else f"{row.error.type}: {row.error.message}"

@@ -1,0 +1,135 @@
+"""Scores a stored run's predictions with other metrics, as a new run. The program is not called."""
+
+from __future__ import annotations
+
+import time
+from base64 import b64encode
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeAlias
+
+from msgspec.structs import replace
+
+from meshnode.core.serialization import unpack
+from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.evaluation.dataset import packed_pair
+from meshnode.evaluation.metrics.results import Metrics, measure, resolve
+from meshnode.evaluation.request import KIND, METRICS, PreparedRun, metric_settings
+from meshnode.evaluation.results import EvaluationResult, Row, Spent
+from meshnode.evaluation.row_aggregator import RowAggregator
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
+from meshnode.programs.tasks.result import TaskError
+from meshnode.runs.store.pruning import AUTOSAVED
+from meshnode.runs.store.runs import NAME, Finished, Run, Runs
+from meshnode.runs.store.trial_rows import PAGE
+
+#: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
+#: Returns what the metrics spent.
+Score: TypeAlias = Callable[[Iterable[Mapping[str, Any]], Callable[[Row], None]], Spent | None]
+
+
+def score_here(metrics: Metrics) -> Score:
+    """Return a scorer that runs functions and built-in metrics in this thread. Raises UnknownMethod."""
+    functions = resolve(metrics)
+
+    def score(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> None:
+        for index, given in enumerate(inputs):
+            example, prediction = packed_pair(given, index)
+            try:
+                value, details = measure(functions, unpack(example), unpack(prediction))
+            except Exception as error:
+                on_row(Row(index, 0.0, error=TaskError.from_exception(error)))
+            else:
+                on_row(Row(index, value).with_details(details))
+
+    return score
+
+
+def rescore(
+    source: Run,
+    rows: Iterable[Finished],
+    state: bytes | None,
+    store: Runs,
+    metrics: Metrics,
+    score: Score,
+    name: str | None,
+) -> EvaluationResult:
+    """Store the rescored rows as a new run, and return its result without rows. Blocks.
+
+    A failure leaves no run, except that BudgetUsedUp leaves a stopped one with the scores that were paid for.
+    """
+    if source.kind != KIND:
+        raise InvalidInput(f"run {source.run_id} is of kind {source.kind!r}; only evaluations can be rescored")
+    dropped = (METRICS, NAME, AUTOSAVED, "detached")
+    settings = {key: value for key, value in source.settings.items() if key not in dropped}
+    settings |= {**metric_settings(metrics), "rescored_from": source.run_id}
+    with OpenRun(store, PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)) as run:
+        writer, spent, used_up = _Writer(run), None, None
+        try:
+            try:
+                spent = score(writer.inputs(rows), writer.take)
+            except BudgetUsedUp as error:
+                if not writer.done:
+                    raise
+                used_up = error
+            result = writer.finish(source, is_whole=used_up is None)
+        except BaseException:
+            run.discard()
+            raise
+        result = replace(result, spent=spent, name=name, model=settings.get("model"))
+        run.end_with(result)
+    if used_up is not None:
+        raise BudgetUsedUp(f"{used_up}; the first {writer.done:,} rows are stored as run {run.run_id}") from None
+    return result
+
+
+class _Writer:
+    """Feeds stored rows to a scorer, and stores them with their new scores. The two may run in different threads."""
+
+    def __init__(self, run: OpenRun) -> None:
+        self._run = run
+        self._pending: deque[tuple[Finished, bool]] = deque()  # (row, whether it has a prediction to score)
+        self._batch: list[Finished] = []
+        self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
+
+    @property
+    def done(self) -> int:
+        return self._rows.done
+
+    def inputs(self, rows: Iterable[Finished]) -> Iterator[dict[str, str]]:
+        has_any = False
+        for finished in rows:
+            example, prediction = packed_values(finished)
+            if prediction is not None and not example:
+                raise InvalidInput("release 0.1.0 stored this run without its examples; evaluate it again")
+            self._pending.append((finished, prediction is not None))
+            if prediction is not None:
+                has_any = True
+                yield {"example": b64encode(example).decode(), "prediction": b64encode(prediction).decode()}
+        if not has_any:
+            raise InvalidInput("this run has no predictions to score; `meshnode runs show --failed` shows its errors")
+
+    def take(self, scored: Row) -> None:
+        while not (first := self._pending.popleft())[1]:
+            self._add(first[0])
+        self._add(with_scores(first[0], scored))
+
+    def finish(self, source: Run, *, is_whole: bool) -> EvaluationResult:
+        for finished, _ in self._pending if is_whole else ():
+            self._add(finished)
+        self._run.add(self._batch)
+        complete = is_whole and source.state == "done"
+        result = self._rows.result(
+            time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=self._run.run_id
+        )
+        return replace(result, cost_usd=(source.summary or {}).get("cost_usd"))  # of the predictions
+
+    def _add(self, finished: Finished) -> None:
+        row = replace(to_row(finished, with_prediction=False), index=self._rows.done)  # the source may have gaps
+        self._rows.statistics.conditions.add(row.facts or ())
+        self._rows.accept(row, finished.digest)
+        self._batch.append(finished)
+        if len(self._batch) >= PAGE:
+            self._run.add(self._batch)
+            self._batch = []

@@ -1,0 +1,131 @@
+"""The DSPy evaluations that a job or a named DSPy session has made, and the prompts that they tried. No I/O.
+
+They are stored as one JSON document in the run's checkpoint, which every store and copy has.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.runs.store.runs import Checkpoint
+
+MAX_EVALUATIONS = 2000
+MAX_PROMPT_CHARACTERS = 64 << 10  # for all predictors of one program
+MAX_TOTAL_CHARACTERS = 2 << 20
+MAX_PREDICTORS = 100
+MAX_NAME_CHARACTERS = 200
+
+
+class _Report(msgspec.Struct, frozen=True):
+    score: float
+    examples: int
+    at: float
+    demos: int = 0
+    instructions: dict[str, str] = {}
+
+
+class ObservedEvaluation(msgspec.Struct, frozen=True):
+    """One evaluation. score: as DSPy reports it, in percent. at: its end, in Unix time. prompt: a key of `prompts`."""
+
+    score: float
+    examples: int
+    at: float
+    demos: int
+    prompt: str
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """The fields that a replay repeats."""
+        return self.prompt, self.demos, self.examples, self.score
+
+
+class ScoreHistory(msgspec.Struct):
+    """evaluations: oldest first. prompts: instructions by predictor name. is_trimmed: a limit has dropped some."""
+
+    evaluations: list[ObservedEvaluation] = []
+    prompts: dict[str, dict[str, str]] = {}
+    is_trimmed: bool = False
+
+    @classmethod
+    def load(cls, checkpoint: Checkpoint | None) -> ScoreHistory:
+        """Decode a run's checkpoint. A run without one has an empty history."""
+        with suppress(*UNDECODABLE):
+            return msgspec.json.decode(checkpoint.state if checkpoint else b"{}", type=cls)
+        return cls()
+
+    @property
+    def best(self) -> ObservedEvaluation | None:
+        """The best of the largest evaluations. A minibatch often scores 100 by chance."""
+        return max(self.evaluations, key=lambda one: (one.examples, one.score), default=None)
+
+    def checkpoint(self) -> Checkpoint:
+        """Encode the history. It replaces the stored one."""
+        return Checkpoint(0, msgspec.json.encode(self))
+
+    def summary(self) -> dict[str, Any]:
+        """Return the fields for the run's summary."""
+        return {} if (best := self.best) is None else {"score": best.score, "score_examples": best.examples}
+
+
+class ScoreRecorder:
+    """Extends a stored history during one execution of a script, which first repeats its earlier evaluations."""
+
+    def __init__(self, stored: Checkpoint | None) -> None:
+        self.history = ScoreHistory.load(stored)
+        self._to_repeat = Counter(one.identity for one in self.history.evaluations)
+
+    def add(self, lines: Iterable[bytes], redact: Callable[[str], str]) -> bool:
+        """Add the reports of an `EvaluationObserver`, and return whether any was new. Invalid lines are skipped."""
+        history, count = self.history, len(self.history.evaluations)
+        for line in lines:
+            try:
+                report = msgspec.json.decode(line, type=_Report)
+            except UNDECODABLE:
+                continue
+            if not (0 < report.examples < 2**31 and 0 <= report.demos < 2**31):
+                continue
+            prompt = _storable(report.instructions, redact)
+            key = blake2b(msgspec.json.encode(prompt), digest_size=8).hexdigest()
+            evaluation = ObservedEvaluation(report.score, report.examples, report.at, report.demos, key)
+            if self._to_repeat[evaluation.identity]:
+                self._to_repeat[evaluation.identity] -= 1
+            else:
+                history.prompts[key] = prompt
+                history.evaluations.append(evaluation)
+        if len(history.evaluations) == count:
+            return False
+        self._trim()
+        return True
+
+    def _trim(self) -> None:
+        """Enforce the limits by dropping the smallest evaluations, and among those the worst."""
+        history = self.history
+        kept: list[ObservedEvaluation] = []
+        prompts: dict[str, dict[str, str]] = {}
+        room = MAX_TOTAL_CHARACTERS
+        for one in sorted(history.evaluations, key=lambda one: (-one.examples, -one.score))[:MAX_EVALUATIONS]:
+            if one.prompt not in prompts:
+                prompt = history.prompts[one.prompt]
+                if (room := room - sum(len(name) + len(text) for name, text in prompt.items())) < 0:
+                    break
+                prompts[one.prompt] = prompt
+            kept.append(one)
+        history.is_trimmed |= len(kept) < len(history.evaluations)
+        history.evaluations, history.prompts = sorted(kept, key=lambda one: one.at), prompts
+
+
+def _storable(instructions: dict[str, str], redact: Callable[[str], str]) -> dict[str, str]:
+    predictors = list(instructions.items())[:MAX_PREDICTORS]
+    most = MAX_PROMPT_CHARACTERS // max(1, len(predictors))
+    return {_cut(redact(name), MAX_NAME_CHARACTERS): _cut(redact(text), most) for name, text in predictors}
+
+
+def _cut(text: str, most: int) -> str:
+    return text if len(text) <= most else f"{text[: most - 1]}…"

@@ -1,0 +1,146 @@
+"""Reads another node's run store: both ends of the `records` query."""
+
+from __future__ import annotations
+
+import http.client
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from typing import Any, TypeAlias, TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.tls_client import start_tls
+from meshnode.errors import InvalidInput, UnknownMethod, Unreachable, error_of
+from meshnode.runs.store.runs import MAX_INDEX, Checkpoint, Finished, Point, Run, RunReader, Scored
+
+T = TypeVar("T")
+#: Sends a `records` query with these parameters, and returns the JSON response.
+Fetch: TypeAlias = Callable[[dict[str, str]], bytes]
+
+PAGE_BYTES = 2 << 20
+PAGE_ROWS = 500
+PAGE_SCORES = 20_000
+TIMEOUT_S = 60.0
+
+
+class RemoteRuns(RunReader):
+    """A read-only view of runs on other nodes. Blocks."""
+
+    def __init__(self, fetch: Fetch) -> None:
+        self._fetch = fetch
+
+    def load_run(self, run_id: str) -> Run:
+        """Load a run by id, by name or as "last"."""
+        return self._read(Run, run_id, "run")
+
+    def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
+        """Return the values of one metric, or of all."""
+        return [point for point in self._read(list[Point], run_id, "history") if name in (None, point.name)]
+
+    def load_checkpoint(self, run_id: str) -> Checkpoint | None:
+        """Return the latest checkpoint, or None."""
+        return next(iter(self._read(list[Checkpoint], run_id, "checkpoint")), None)
+
+    def load_finished(self, run_id: str, *, after: int = -1, limit: int = PAGE_ROWS) -> list[Finished]:
+        """Return the next rows. A page of large rows is shorter than `limit`."""
+        return self._read(list[Finished], run_id, "rows", first=after + 1)[:limit]
+
+    def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
+        """Return the scores of rows `first` to `last`."""
+        scores: list[Scored] = []
+        while first <= last and (page := self._read(list[Scored], run_id, "scores", first=first)):
+            scores += (score for score in page if score.index <= last)
+            first = page[-1].index + 1
+        return scores
+
+    def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
+        """Return the rows with these indexes in order, skipping missing ones."""
+        rows: list[Finished] = []
+        wanted = sorted(set(indexes))
+        while batch := wanted[:PAGE_ROWS]:
+            page = self._read(list[Finished], run_id, "rows", at=",".join(map(str, batch)))
+            rows += page
+            wanted = wanted[batch.index(page[-1].index) + 1 if page else len(batch) :]
+        return rows
+
+    def close(self) -> None:
+        """Do nothing: no connection is held open."""
+
+    def _read(self, result: type[T], run_id: str, kind: str, **params: object) -> T:
+        query = {"run": run_id, "kind": kind, **{name: str(value) for name, value in params.items()}}
+        return msgspec.json.decode(self._fetch(query), type=result)
+
+
+def read_records(store: RunReader, run: Run, params: Mapping[str, str]) -> Any:
+    """Serve one `records` query, with a response of bounded size. Raises InvalidInput."""
+    run_id, after = run.run_id, _index(params.get("first", "0")) - 1
+    match params.get("kind", "run"):
+        case "run":
+            return run
+        case "history":
+            return store.load_history(run_id)
+        case "checkpoint":
+            return [checkpoint] if (checkpoint := store.load_checkpoint(run_id)) else []
+        case "scores":
+            head = store.load_finished(run_id, after=after, limit=1)
+            return head and store.load_scores(run_id, first=head[0].index, last=head[0].index + PAGE_SCORES - 1)
+        case "rows" if "at" in params:
+            wanted = sorted({_index(text) for text in params["at"].split(",")[:PAGE_ROWS]})
+            return _page(lambda last, count: _next_selected(store, run_id, wanted, last, count), -1)
+        case "rows":
+            return _page(lambda last, count: store.load_finished(run_id, after=last, limit=count), after)
+    raise InvalidInput("kind: must be run, history, checkpoint, scores or rows")
+
+
+def http_query(node: LocalNode, path: str, params: Mapping[str, str]) -> bytes:
+    """Send a run query to a node's HTTP port. Raises Unreachable or the node's error."""
+    headers = {"Authorization": f"Bearer {node.token}"} if node.token else {}
+    try:
+        with closing(http.client.HTTPConnection(node.http, timeout=TIMEOUT_S)) as connection:
+            connection.connect()
+            if node.tls:
+                connection.sock = start_tls(connection.sock, node, connection.host)
+            connection.request("GET", f"{path}?{urlencode(params, safe=',', errors='replace')}", headers=headers)
+            response = connection.getresponse()
+            body = response.read()
+        if response.status == 200 and "json" in response.getheader("content-type", ""):
+            return body
+        error = msgspec.json.decode(body)["error"]
+        code, message = error["code"], error["message"]
+    except (OSError, http.client.HTTPException, msgspec.DecodeError, LookupError, TypeError):
+        raise Unreachable(f"no node answers at {node.url}; check that it runs, its HTTP port and the scheme") from None
+    if response.status == 404:
+        raise UnknownMethod(f"the node at {node.url} is too old to serve stored runs; upgrade it")
+    raise error_of(code, message)
+
+
+def _index(text: str) -> int:
+    if not text.isdecimal() or len(text) > 18:
+        raise InvalidInput(f"{text[:40]!r} is not a row index; give an integer from 0")
+    return int(text)
+
+
+def _next_selected(store: RunReader, run_id: str, wanted: list[int], after: int, count: int) -> list[Finished]:
+    """Return up to `count` of the wanted rows after an index; none only if none is left."""
+    for at in range(bisect_right(wanted, after), len(wanted), count):
+        if found := store.load_rows(run_id, wanted[at : at + count]):
+            return found
+    return []
+
+
+def _page(load: Callable[[int, int], list[Finished]], after: int) -> list[Finished]:
+    """Fill a page from `load(after, count)`. Batches are sized by the rows so far, so few are read in vain."""
+    rows: list[Finished] = []
+    size, count = 0, 1
+    while count > 0 and (batch := load(after, count)):
+        for row in batch:
+            size += len(row.outcome)
+            if rows and size > PAGE_BYTES:
+                return rows
+            rows.append(row)
+        after = batch[-1].index
+        count = min(8 * count, PAGE_ROWS - len(rows), (PAGE_BYTES - size) * len(rows) // max(size, 1))
+    return rows

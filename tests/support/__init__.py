@@ -1,0 +1,1 @@
+"""Utilities that tests in several folders share."""
