@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 import structlog
 
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
+from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh, Request
@@ -119,11 +120,7 @@ async def _waiting(mesh: Mesh) -> str | None:
 
 async def _top_reason(mesh: Mesh, nodes: list[str], request: Request[dict[str, int]]) -> str | None:
     """Return the most common wait reason among these nodes."""
-    responses = await asyncio.gather(
-        *(mesh.request(node, request, timeout_s=POLL_S) for node in nodes), return_exceptions=True
-    )
     found: Counter[str] = Counter()
-    for response in responses:
-        if not isinstance(response, BaseException):  # older or departing nodes fail
-            found.update(response)
+    for reasons in (await request_all(mesh, nodes, request, timeout_s=POLL_S)).replies.values():
+        found.update(reasons)
     return found.most_common(1)[0][0] if found else None

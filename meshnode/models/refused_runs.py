@@ -5,11 +5,11 @@ Only a request's final outcome counts: a budget that rejects it on one endpoint 
 
 from __future__ import annotations
 
-import asyncio
 import time
 from typing import Any, ClassVar
 
 from channels.transport import ChannelName
+from meshnode.core.fan_out import request_all
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.mesh import Mesh, Request
 from meshnode.models.python_api import exception_for
@@ -59,9 +59,7 @@ async def budget_error_on_hosts(mesh: Mesh, run_id: str, within_s: float) -> Mes
     It is BudgetUsedUp, or InvalidInput if a budget applies to a model without a price.
     """
     hosts = [one.node_id for one in mesh.members() if one.accepts_apps and one.state not in ("dead", "left")]
-    requests = (mesh.request(host, GetBudgetError(run_id, within_s), timeout_s=REQUEST_TIMEOUT_S) for host in hosts)
-    for response in await asyncio.gather(*requests, return_exceptions=True):
-        if response is not None and not isinstance(response, BaseException):  # older or departing nodes fail
-            is_used_up, message = response
-            return BudgetUsedUp(message) if is_used_up else InvalidInput(message)
+    responses = await request_all(mesh, hosts, GetBudgetError(run_id, within_s), timeout_s=REQUEST_TIMEOUT_S)
+    for is_used_up, message in filter(None, responses.replies.values()):
+        return BudgetUsedUp(message) if is_used_up else InvalidInput(message)
     return None

@@ -22,6 +22,7 @@ import structlog
 from channels.transport import Channel, ChannelName
 from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.cluster.relay.routes import relay_of
+from meshnode.core.fan_out import request_all
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.node.admission import is_work
 
@@ -68,9 +69,8 @@ class RelayHandover:
     async def drain(self, timeout_s: float) -> None:
         """Stop accepting members, and wait until the attached ones no longer need this relay."""
         members = self._network.stop_relaying()
-        requests = (self._mesh.request(member, VacateRelay(), timeout_s=timeout_s) for member in members)
-        results = await asyncio.gather(*requests, return_exceptions=True)
-        if failures := [str(result) for result in results if result is not True]:
+        errors = (await request_all(self._mesh, members, VacateRelay(), timeout_s=timeout_s)).errors
+        if failures := [str(error) for error in errors.values()]:
             log.warning("relayed requests may be interrupted", members=len(failures), error=failures[0])
 
     async def _vacate(self, _: VacateRelay, caller: Caller) -> bool:
@@ -112,9 +112,8 @@ class RelayHandover:
 
     async def _confirming(self, peers: Collection[str], message: Request[bool]) -> set[str]:
         """Send a request to each peer, and return those that respond with True."""
-        requests = (self._mesh.request(peer, message, timeout_s=_REQUEST_S) for peer in peers)
-        results = await asyncio.gather(*requests, return_exceptions=True)
-        return {peer for peer, result in zip(peers, results, strict=True) if result is True}
+        responses = await request_all(self._mesh, peers, message, timeout_s=_REQUEST_S)
+        return {peer for peer, confirmed in responses.replies.items() if confirmed}
 
     def _on_expire(self, _: ExpireLink, caller: Caller) -> bool:
         self._channel.expire_links(caller.peer)

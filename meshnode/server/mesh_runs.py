@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 
 from consensus.machines.runs import RunRecord
+from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Request
 from meshnode.runs.store.remote import RemoteRuns
@@ -182,10 +183,9 @@ class MeshRuns:
 
     async def _query_peers(self, query: str, params: Mapping[str, str], timeout_s: float) -> dict[str, bytes]:
         """Return the responses by node id, skipping peers that are down, busy or too old."""
-        peers = self._peers()
-        requests = (self._mesh.request(peer, QueryRuns(query, dict(params)), timeout_s=timeout_s) for peer in peers)
-        responses = await asyncio.gather(*requests, return_exceptions=True)
-        return {peer: response for peer, response in zip(peers, responses, strict=True) if isinstance(response, bytes)}
+        return (
+            await request_all(self._mesh, self._peers(), QueryRuns(query, dict(params)), timeout_s=timeout_s)
+        ).replies
 
     async def _query_node(self, node: str, query: str, params: Mapping[str, str]) -> bytes:
         if node == self._mesh.me.node_id:

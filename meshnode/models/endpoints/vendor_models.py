@@ -6,10 +6,8 @@ it. From then on it is an ordinary endpoint, with its own price, limits and heal
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
@@ -17,7 +15,8 @@ from msgspec.structs import replace
 from channels.transport import ChannelName
 from meshnode.core.config.models import JobKeySettings, ModelSettings, is_model_name
 from meshnode.core.config.vendors import VENDORS, vendor_of, vendors_for
-from meshnode.errors import ConfigError, InvalidInput, MeshError
+from meshnode.core.fan_out import request_all
+from meshnode.errors import ConfigError, InvalidInput
 from meshnode.mesh import Mesh, Request
 from meshnode.models.endpoints.local import Endpoint
 from meshnode.models.request_types import Answer, Call
@@ -49,17 +48,12 @@ def vendor_settings(model: str, configured: Mapping[str, ModelSettings]) -> Mode
 
 async def open_everywhere(mesh: Mesh, model: str, offers: Collection[tuple[str, Offer]]) -> dict[str, list[Offer]]:
     """Ask the nodes of the first vendor that serves a model to open it, and return their offers by node id."""
-    found: dict[str, list[Offer]] = {}
-
-    async def open_at(node_id: str) -> None:
-        with suppress(MeshError):
-            if opened := await mesh.request(node_id, OpenModel(model), timeout_s=OPEN_TIMEOUT_S):
-                found[node_id] = opened
-
     for vendor in vendors_for(model):
-        if not found:
-            await asyncio.gather(*(open_at(node_id) for node_id, offer in offers if offer.model == vendor.wildcard))
-    return found
+        nodes = (node_id for node_id, offer in offers if offer.model == vendor.wildcard)
+        responses = await request_all(mesh, nodes, OpenModel(model), timeout_s=OPEN_TIMEOUT_S)
+        if found := {node_id: opened for node_id, opened in responses.replies.items() if opened}:
+            return found
+    return {}
 
 
 def job_key_settings(secrets: Mapping[str, str], configured: Mapping[str, ModelSettings]) -> dict[str, ModelSettings]:

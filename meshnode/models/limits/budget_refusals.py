@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, ClassVar
 
@@ -10,6 +9,7 @@ import msgspec
 
 from channels.transport import ChannelName
 from consensus.machines.ledger import Per
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.mesh import Mesh, Request
 
 MAX_RUNS = 1024
@@ -80,13 +80,10 @@ class BudgetRefusals:
 
 async def take_refusals(mesh: Mesh, run_id: str) -> list[BudgetRefusal]:
     """Collect from all nodes the budgets that rejected a run's requests. Raises MeshError."""
-    living = [member.node_id for member in mesh.members() if member.state == "alive"]
-    requests = (mesh.request(node, TakeBudgetRefusal(run_id), timeout_s=REQUEST_TIMEOUT_S) for node in living)
+    responses = await request_all(mesh, alive_peers(mesh), TakeBudgetRefusal(run_id), timeout_s=REQUEST_TIMEOUT_S)
     needs: dict[str, int] = {}
-    for response in await asyncio.gather(*requests, return_exceptions=True):
-        if response is not None and not isinstance(response, BaseException):  # older or departing nodes fail
-            account, need = response
-            needs[account] = max(need, needs.get(account, 0))
+    for account, need in filter(None, responses.replies.values()):
+        needs[account] = max(need, needs.get(account, 0))
     return [BudgetRefusal(account, need, await _room(mesh, account)) for account, need in needs.items()]
 
 

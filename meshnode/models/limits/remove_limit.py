@@ -11,7 +11,8 @@ from typing import Any, ClassVar
 
 from channels.transport import ChannelName
 from consensus.machines.ledger import NONE, Limit, Rules
-from meshnode.errors import MeshError, UnknownMethod
+from meshnode.core.fan_out import request_all
+from meshnode.errors import UnknownMethod
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.accounts import split_server
 from meshnode.models.limits.set_limit import commit_limit
@@ -60,9 +61,6 @@ async def _may_be_configured(mesh: Mesh, account: str) -> bool:
     living = [member.node_id for member in members if member.state in ("alive", "suspect")]
     if any(member.role == "node" and member.node_id not in living for member in members):
         return True
-    requests = (mesh.request(node_id, IsConfigured(account), timeout_s=REQUEST_TIMEOUT_S) for node_id in living)
-    answers = await asyncio.gather(*requests, return_exceptions=True)
-    for one in answers:
-        if isinstance(one, BaseException) and not isinstance(one, MeshError):
-            raise one
-    return any(one is not False and not isinstance(one, UnknownMethod) for one in answers)  # 0.1.0 has no models
+    responses = await request_all(mesh, living, IsConfigured(account), timeout_s=REQUEST_TIMEOUT_S)
+    unknown = [one for one in responses.errors.values() if not isinstance(one, UnknownMethod)]  # 0.1.0 has no models
+    return bool(unknown) or any(responses.replies.values())

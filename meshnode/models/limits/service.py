@@ -20,6 +20,7 @@ from channels.rng import chance
 from channels.transport import ChannelName
 from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
 from meshnode.core.audit import Actor, acting_as, audit
+from meshnode.core.fan_out import request_all
 from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
@@ -347,8 +348,7 @@ class LimitService:
         """Send tickets to the nodes that lease quota. Failures only affect fairness, and are ignored."""
         peers = [one.node_id for one in self._mesh.members() if one.state == "alive" and one.node_id != self._node_id]
         leasing = [peer for peer in peers if self.ledger.newest(peer) != (0, 0)]
-        requests = (self._mesh.request(peer, tickets, timeout_s=ANNOUNCE_TIMEOUT_S) for peer in leasing)
-        await asyncio.gather(*requests, return_exceptions=True)
+        await request_all(self._mesh, leasing, tickets, timeout_s=ANNOUNCE_TIMEOUT_S)
 
     def period(self, account: str, per: Per) -> int:
         """Return the account's current ledger period."""
@@ -372,16 +372,10 @@ class LimitService:
         me = self._mesh.me.node_id
         others = [member.node_id for member in self._mesh.members() if member.state == "alive" and member.node_id != me]
         polled = chance.sample(others, min(CLOCK_POLL_PEERS, len(others)))
-        responses = await asyncio.gather(*map(self._time_of, polled))
-        clocks = [one for one in responses if one is not None and 0 < one < _YEAR_5138]
+        responses = await request_all(self._mesh, polled, GetTime(), timeout_s=CLOCK_POLL_TIMEOUT_S)
+        clocks = [one for one in responses.replies.values() if 0 < one < _YEAR_5138]
         if 2 * len(clocks) >= len(polled) or not self._calendar.are_known:
             self._calendar.set(clock(), [time.time(), *clocks])
-
-    async def _time_of(self, node: str) -> float | None:
-        try:
-            return await self._mesh.request(node, GetTime(), timeout_s=CLOCK_POLL_TIMEOUT_S)
-        except MeshError:
-            return None  # the peer is leaving or runs an older release
 
     def _on_clocks_polled(self, _: object) -> None:
         self._clock_task, self._next_poll_s = None, clock() + CLOCK_POLL_INTERVAL_S

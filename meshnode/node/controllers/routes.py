@@ -8,7 +8,6 @@ POST /advice   {"undo": "NODE:NUMBER"} reverts a decision and {"take": …} appl
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any, TypeVar
 
 import msgspec
@@ -18,7 +17,8 @@ from starlette.routing import Route
 
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.core.fan_out import request_all
+from meshnode.errors import InvalidInput
 from meshnode.mesh import Member
 from meshnode.mesh import Request as Question
 from meshnode.node.controllers.engine import plain
@@ -113,16 +113,12 @@ class AdviceRoutes:
 
     async def _fan_out(self, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
         """Send a request to members and return the successful responses. Re-raises InvalidInput."""
-        requests = (
-            self._node.mesh.request(member.node_id, question, timeout_s=REQUEST_TIMEOUT_S) for member in members
-        )
-        answers = await asyncio.gather(*requests, return_exceptions=True)
-        for one in answers:
-            if isinstance(one, InvalidInput) or (isinstance(one, BaseException) and not isinstance(one, MeshError)):
-                raise one
-        return [
-            (member, one) for member, one in zip(members, answers, strict=True) if not isinstance(one, BaseException)
-        ]
+        by_id = {member.node_id: member for member in members}
+        responses = await request_all(self._node.mesh, by_id, question, timeout_s=REQUEST_TIMEOUT_S)
+        for error in responses.errors.values():
+            if isinstance(error, InvalidInput):
+                raise error
+        return [(by_id[node_id], reply) for node_id, reply in responses.replies.items()]
 
 
 def _described(member: Member, advice: Advice) -> dict[str, Any]:

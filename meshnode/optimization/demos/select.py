@@ -21,6 +21,7 @@ from consensus.machines.rounds import MAX_VALIDATORS, OpenRound
 from consensus.selection.agreement import Rules
 from consensus.selection.candidates import Candidate, merge
 from consensus.selection.choice import Chooser, Weights, choose
+from meshnode.core.fan_out import request_all
 from meshnode.core.node_identity import node_id_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
@@ -358,9 +359,8 @@ class Demos:
         opened = OpenRound(task.round_id, self._mesh_id(), validators, rules)
         await self._mesh.state.propose(opened, timeout_s=min(OPEN_S, task.deadline_s))
         others = (peer for peer in validators if peer != self._mesh.me.node_id)
-        requests = asyncio.gather(
-            *(self._mesh.request(peer, Begin(task), timeout_s=max(1.0, task.deadline_s / 5)) for peer in others),
-            return_exceptions=True,
+        requests = asyncio.create_task(
+            request_all(self._mesh, others, Begin(task), timeout_s=max(1.0, task.deadline_s / 5))
         )
         validator, running = self._take_part(task)
         validator.quorum_timeout_s = 0.0  # unlike the others, this node can reopen the round
@@ -374,15 +374,8 @@ class Demos:
     async def _invite(self, task: RoundSpec, k: int, planned: Plan) -> dict[str, bytes]:
         eligible = [one.node_id for one in self._eligible(task)][:MAX_VALIDATORS]
         timeout_s = min(5.0, task.deadline_s / 5)
-        answers = await asyncio.gather(
-            *(self._mesh.request(peer, Invite(task.program), timeout_s=timeout_s) for peer in eligible),
-            return_exceptions=True,
-        )
-        found = {
-            peer: answer.public_key
-            for peer, answer in zip(eligible, answers, strict=True)
-            if isinstance(answer, Invited) and node_id_of(answer.public_key) == peer
-        }
+        responses = await request_all(self._mesh, eligible, Invite(task.program), timeout_s=timeout_s)
+        found = {peer: one.public_key for peer, one in responses.replies.items() if node_id_of(one.public_key) == peer}
         runs = estimated_runs(len(unpack(task.train)), max(1, len(found)), k, task.runs)
         self._board.report(
             RoundProgress(

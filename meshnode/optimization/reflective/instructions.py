@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from meshnode.core.fan_out import request_all
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
@@ -49,9 +49,8 @@ async def instructions_of(mesh: Mesh, program: str, settings: Settings) -> str |
 
 async def _require_support(mesh: Mesh, program: str, instructions: dict[str, str], tags: Mapping[str, str]) -> None:
     """Raise InvalidInput if a node cannot load instructions by predictor: its rows would all score 0."""
-    members = [one for one in mesh.members() if can_run(one, program, tags)]
+    members = {one.node_id: one.name for one in mesh.members() if can_run(one, program, tags)}
     task = RunTask(program, NO_INPUTS, to_json({"instructions": instructions}))
-    requests = (mesh.request(one.node_id, task, timeout_s=TIMEOUT_S) for one in members)
-    outcomes = zip(members, await asyncio.gather(*requests, return_exceptions=True), strict=True)
-    if names := [one.name for one, error in outcomes if isinstance(error, InvalidInput) and not was_built(error)]:
+    errors = (await request_all(mesh, members, task, timeout_s=TIMEOUT_S)).errors
+    if names := [members[peer] for peer, one in errors.items() if isinstance(one, InvalidInput) and not was_built(one)]:
         raise InvalidInput(f"instructions for several predictors need a newer meshnode; upgrade {', '.join(names)}")

@@ -7,7 +7,6 @@ conversations survive restarts; it is then protected only by being secret.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections import OrderedDict
 from collections.abc import Awaitable, Iterable
@@ -17,8 +16,9 @@ from typing import Any, ClassVar
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.sse import data_of
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import InvalidInput
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.routing.stored_responses import EventObserver, StoredResponseRequest
@@ -113,15 +113,9 @@ class ResponseOwners:
         unknown = [one for one in ids if hash(one) not in self._users]
         if not unknown:
             return False
-
-        async def query(node_id: str) -> bool:
-            try:
-                return await self._mesh.request(node_id, HasOtherOwner(user, unknown), timeout_s=QUERY_TIMEOUT_S)
-            except MeshError:
-                return False  # the peer is unreachable, has no gateway or runs an older release
-
-        peers = [member.node_id for member in self._mesh.members() if member.state == "alive"]
-        return any(await asyncio.gather(*map(query, peers)))
+        query = HasOtherOwner(user, unknown)
+        responses = await request_all(self._mesh, alive_peers(self._mesh), query, timeout_s=QUERY_TIMEOUT_S)
+        return any(responses.replies.values())
 
 
 def _references(call: Call) -> list[str]:

@@ -9,7 +9,6 @@ GET /models/spent     mesh-wide totals: ?by=model|program|run|node|user&since=UN
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections import Counter
 from collections.abc import Iterable
@@ -24,7 +23,8 @@ from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.errors import InvalidInput
 from meshnode.mesh import Request as MeshRequest
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
 from meshnode.models.limits.remove_limit import end
@@ -145,13 +145,8 @@ class LimitRoutes:
 
     async def _query_all(self, message: MeshRequest[R]) -> list[R]:
         """Send a request to all live nodes and return the successful responses."""
-        living = [member.node_id for member in self._node.members() if member.state == "alive"]
-        requests = (self._node.mesh.request(node, message, timeout_s=REQUEST_TIMEOUT_S) for node in living)
-        answers = await asyncio.gather(*requests, return_exceptions=True)
-        for one in answers:
-            if isinstance(one, BaseException) and not isinstance(one, MeshError):
-                raise one
-        return [one for one in answers if not isinstance(one, BaseException)]
+        mesh = self._node.mesh
+        return list((await request_all(mesh, alive_peers(mesh), message, timeout_s=REQUEST_TIMEOUT_S)).replies.values())
 
 
 def _spelling_in_use(machine: Machine, account: str) -> str:

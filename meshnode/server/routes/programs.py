@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from meshnode.errors import MeshError
+from meshnode.core.fan_out import request_all
 from meshnode.evaluation.budget_check import budget_gaps
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
-from meshnode.mesh import Member
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
 from meshnode.server.status.node_status import GetNodeStatus
@@ -40,7 +38,9 @@ class ProgramRoutes:
     async def programs(self, _: Request) -> Response:
         """List each program's "name", "nodes", "unable" ({node: error}) and, if they differ, "versions"."""
         members = [one for one in self._node.members() if one.state in ("alive", "suspect") and one.programs]
-        unbuilt = dict(zip((one.node_id for one in members), await self._build_errors(members), strict=True))
+        peers = [one.node_id for one in members]
+        statuses = (await request_all(self._node.mesh, peers, GetNodeStatus(), timeout_s=STATUS_TIMEOUT_S)).replies
+        unbuilt = {peer: statuses[peer].unbuilt if peer in statuses else {} for peer in peers}
         found: list[dict[str, Any]] = []
         for name in sorted({program for one in members for program in one.programs}):
             having = [one for one in members if name in one.programs]
@@ -53,16 +53,3 @@ class ProgramRoutes:
                 entry["versions"] = versions
             found.append(entry)
         return json_response(found)
-
-    async def _build_errors(self, members: list[Member]) -> list[dict[str, str]]:
-        """Return each member's latest program build errors; empty for members that do not respond."""
-
-        async def fetch(member: Member) -> dict[str, str]:
-            try:
-                return (
-                    await self._node.mesh.request(member.node_id, GetNodeStatus(), timeout_s=STATUS_TIMEOUT_S)
-                ).unbuilt
-            except MeshError:
-                return {}
-
-        return await asyncio.gather(*(fetch(member) for member in members))

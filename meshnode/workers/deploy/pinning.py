@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-
-from meshnode.errors import MeshError
+from meshnode.core.fan_out import request_all
 from meshnode.evaluation.scheduler.eligible_nodes import still_offers
-from meshnode.mesh import Member, Mesh
+from meshnode.mesh import Mesh
 from meshnode.programs.tasks.run_code import OWN_FILES, RunCode
 from meshnode.workers.deploy.receiver import GetDeployStatus
 
@@ -19,20 +17,13 @@ async def deployed_code(mesh: Mesh, program: str) -> RunCode | None:
     offering = [one for one in members if still_offers(one, program, {})]
     if not offering or not any(one.accepts_apps for one in members):
         return None
-
-    async def files_of(member: Member) -> str | None:
-        try:
-            current = (await mesh.request(member.node_id, GetDeployStatus(), timeout_s=STATUS_TIMEOUT_S)).current
-        except MeshError:
-            return None
-        return OWN_FILES if current is None else current.digest
-
-    hosts = [one for one in offering if one.accepts_apps]
-    files = await asyncio.gather(*map(files_of, hosts))
-    if hosts and not any(files):
+    hosts = [one.node_id for one in offering if one.accepts_apps]
+    statuses = (await request_all(mesh, hosts, GetDeployStatus(), timeout_s=STATUS_TIMEOUT_S)).replies
+    files = {OWN_FILES if one.current is None else one.current.digest for one in statuses.values()}
+    if hosts and not files:
         return None
     return RunCode(
-        deployed=tuple(sorted({*filter(None, files)} or {OWN_FILES})),
+        deployed=tuple(sorted(files or {OWN_FILES})),
         versions=tuple(sorted({one.app for one in offering})),
-        hosts=tuple(one.node_id for one in hosts),
+        hosts=tuple(hosts),
     )

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.workers.deploy.bundle import File, check
@@ -109,13 +110,10 @@ async def _fetch_statuses(
     mesh: Mesh, members: Sequence[Member], *, files: bool
 ) -> list[tuple[Member, DeployStatus | MeshError]]:
     """Fetch each member's deployment status, or the error that prevented it."""
-
-    async def request(member: Member) -> DeployStatus | MeshError:
-        try:
-            return await mesh.request(member.node_id, GetDeployStatus(files), timeout_s=STATUS_TIMEOUT_S)
-        except UnknownMethod:
-            return InvalidInput("this host's release does not support app push; upgrade it")
-        except MeshError as error:
-            return error
-
-    return list(zip(members, await asyncio.gather(*(request(member) for member in members)), strict=True))
+    peers = (one.node_id for one in members)
+    responses = await request_all(mesh, peers, GetDeployStatus(files), timeout_s=STATUS_TIMEOUT_S)
+    outcomes: dict[str, DeployStatus | MeshError] = {**responses.replies, **responses.errors}
+    for peer, error in responses.errors.items():
+        if isinstance(error, UnknownMethod):
+            outcomes[peer] = InvalidInput("this host's release does not support app push; upgrade it")
+    return [(one, outcomes[one.node_id]) for one in members]

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 import structlog
 from msgspec.structs import replace
 
+from meshnode.core.fan_out import request_all
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracing import HEADER, SpanRecorder, traceparent, within
@@ -127,15 +128,9 @@ class Ecosystems:
 
     async def look(self) -> list[dict[str, Any]]:
         """Return the status of each role on each live node that responds in time."""
-        living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
-        requests = (self._mesh.request(one.node_id, GetRoleStatus(), timeout_s=STATUS_TIMEOUT_S) for one in living)
-        answers = await asyncio.gather(*requests, return_exceptions=True)
-        found = []
-        for member, roles in zip(living, answers, strict=True):
-            if isinstance(roles, list):
-                found += [{"node": member.name, "node_id": member.node_id, **role} for role in roles]
-            elif not isinstance(roles, MeshError):
-                raise roles
+        names = {one.node_id: one.name for one in self._mesh.members() if one.state == "alive" and one.role == "node"}
+        statuses = (await request_all(self._mesh, names, GetRoleStatus(), timeout_s=STATUS_TIMEOUT_S)).replies
+        found = [{"node": names[peer], "node_id": peer, **role} for peer, roles in statuses.items() for role in roles]
         return sorted(found, key=lambda one: (one["role"].partition(".")[0], one["node"]))
 
     async def restart(self, path: str, *, node: str | None = None) -> dict[str, list[str]]:

@@ -121,6 +121,8 @@ class MeshStandIn:
         node = self.nodes.get(peer)
         if node is None or node.state in ("dead", "left"):
             raise Unreachable(f"{peer} is not there")
+        if not isinstance(message, RunTask):
+            raise UnknownMethod(message.command)
         # As on the wire: the peer sees a copy, and so do we of its reply.
         task = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=RunTask)
         work = asyncio.ensure_future(node.take(task))

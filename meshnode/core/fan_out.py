@@ -1,0 +1,45 @@
+"""Sends one request to several peers concurrently."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from meshnode.errors import MeshError
+from meshnode.mesh import Mesh, Request
+
+R = TypeVar("R")
+
+
+@dataclass(frozen=True, slots=True)
+class Responses(Generic[R]):
+    """The outcome of `request_all`, by peer and in the order given. Each peer is in exactly one of the two mappings."""
+
+    replies: dict[str, R]
+    errors: dict[str, MeshError]
+
+
+async def request_all(mesh: Mesh, peers: Iterable[str], message: Request[R], *, timeout_s: float) -> Responses[R]:
+    """Send a request to each peer, and wait until all have responded or failed.
+
+    A MeshError is routine, because a peer may be down, busy or of an older release, and is returned. Any other
+    exception is a bug in this process, and is raised.
+    """
+    unique = list(dict.fromkeys(peers))
+    requests = (mesh.request(peer, message, timeout_s=timeout_s) for peer in unique)
+    responses: Responses[R] = Responses({}, {})
+    for peer, outcome in zip(unique, await asyncio.gather(*requests, return_exceptions=True), strict=True):
+        if isinstance(outcome, MeshError):
+            responses.errors[peer] = outcome
+        elif isinstance(outcome, BaseException):
+            raise outcome
+        else:
+            responses.replies[peer] = outcome
+    return responses
+
+
+def alive_peers(mesh: Mesh) -> list[str]:
+    """Return the ids of the members that are alive, this node included."""
+    return [member.node_id for member in mesh.members() if member.state == "alive"]
