@@ -23,6 +23,7 @@ and duplication are harmless. `serial` identifies a stale Take.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -164,15 +165,25 @@ class SlotGrant(msgspec.Struct, array_like=True):
     lapses_ms: int
 
 
-class Period(msgspec.Struct, array_like=True):
+class Period(msgspec.Struct, array_like=True, dict=True):
     """One budget period. `gone` is the amount held by node processes that have ended."""
 
     gone: int = 0
     purses: dict[str, BudgetGrant] = {}
 
+    @cached_property
+    def leased(self) -> int:
+        """The sum of all leases. It is not stored; `resize` updates it, so that a Take visits no other node."""
+        return sum(lease.held for lease in self.purses.values())
+
+    def resize(self, lease: BudgetGrant, held: int) -> None:
+        """Set the amount of one of this period's leases."""
+        self.leased += held - lease.held
+        lease.held = held
+
     def held(self) -> int:
         """Return the amount spent or leased."""
-        return self.gone + sum(lease.held for lease in self.purses.values())
+        return self.gone + self.leased
 
     def spent(self) -> int:
         """Return the amount that counts as spent."""
@@ -186,7 +197,7 @@ class Period(msgspec.Struct, array_like=True):
         )
 
 
-class Account(msgspec.Struct, array_like=True):
+class Account(msgspec.Struct, array_like=True, dict=True):
     """The limits and usage of one account.
 
     cells: grants by kind, in half-second buckets of log time, oldest first.
@@ -207,6 +218,16 @@ class Account(msgspec.Struct, array_like=True):
     def rules(self) -> Rules:
         """The effective limits."""
         return self.ordered.over(self.configured).within(self.learned)
+
+    @cached_property
+    def leased_slots(self) -> int:
+        """The sum of all slot leases. Like `next_lapse_ms`, it is not stored, and `_grant_slots` updates it."""
+        return sum(lease.held for lease in self.places.values())
+
+    @cached_property
+    def next_lapse_ms(self) -> int:
+        """A log time before which no slot lease lapses."""
+        return min((lease.lapses_ms for lease in self.places.values()), default=LARGEST)
 
 
 class State(msgspec.Struct, array_like=True):
@@ -348,7 +369,7 @@ class Ledger:
         account = self._state.accounts.get(want.account)
         if account is None:
             return Given(want.wants)  # the limit was just removed
-        limit = getattr(account.rules, want.kind)
+        limit = getattr(self._rules[want.account], want.kind)
         if want.kind == "money":
             return _grant_budget(account, limit, log_ms, take, want)
         if not limit:
@@ -397,17 +418,22 @@ def _ms_until_free(cells: list[list[int]], missing: int, log_ms: int) -> int:
 def _grant_slots(account: Account, limit: int, log_ms: int, take: Take, want: Want) -> Given:
     """Grant, renew or release a node's concurrency slots."""
     slots = account.places
-    for node in [node for node, each in slots.items() if each.lapses_ms <= log_ms]:
-        del slots[node]
-    own = slots.pop(take.node, None)
-    before = own.held if own is not None else 0
-    room = max(0, limit - sum(each.held for each in slots.values()))
+    if account.next_lapse_ms <= log_ms:
+        for node in [node for node, each in slots.items() if each.lapses_ms <= log_ms]:
+            account.leased_slots -= slots.pop(node).held
+        del account.next_lapse_ms
+    before = slots[take.node].held if take.node in slots else 0
+    others = account.leased_slots - before
+    slots.pop(take.node, None)
+    room = max(0, limit - others)
     held = min(want.wants, room)
     if held > before:  # take half of the free slots, leaving some for other nodes
         held = min(held, max(want.need, before + (room - before) // 2))
     held = max(held, want.used)
+    account.leased_slots = others + held
     if held:
         slots[take.node] = SlotGrant(held, log_ms + take.lapse_ms)
+        account.next_lapse_ms = min(account.next_lapse_ms, log_ms + take.lapse_ms)
     return Given(held, 0 if held >= want.need else 1)
 
 
@@ -418,21 +444,22 @@ def _grant_budget(account: Account, budget: int, log_ms: int, take: Take, want: 
     if lease is None or lease.life != take.life:
         if lease is not None:
             period.gone += lease.held  # the previous process may have spent all of it
+            period.resize(lease, 0)
         lease = period.purses[take.node] = BudgetGrant(take.life)
     lease.spent = max(lease.spent, want.used)
-    lease.held = max(lease.held, lease.spent)
+    period.resize(lease, max(lease.held, lease.spent))
     lease.heard_ms = log_ms
     if want.wants <= lease.held:
-        lease.held = max(want.wants, lease.spent)
+        period.resize(lease, max(want.wants, lease.spent))
         return Given(lease.held)
     if not budget:
-        lease.held = want.wants
+        period.resize(lease, want.wants)
         return Given(lease.held)
     room = max(0, budget - period.held())
     more = want.need - lease.held
     if more <= room:
         # Leases shrink with the remaining budget, which limits the loss when a node dies.
-        lease.held += max(more, min(want.wants - lease.held, room // 8))
+        period.resize(lease, lease.held + max(more, min(want.wants - lease.held, room // 8)))
         return Given(lease.held)
     return Given(lease.held, 1, budget - (period.settled(log_ms) - lease.spent))
 

@@ -1,6 +1,10 @@
 """Streams applied commands from a replica to nodes without a log, so that the leader need not serve them all.
 
 Recent commands are buffered in memory. A follower that is further behind first receives a snapshot.
+
+A part costs the replica about the same whether it holds one command or a hundred. The interval between a follower's
+parts therefore grows with the number of followers, which bounds the cost of the feed at any write rate. A command that
+follows a quiet interval is sent immediately, and so is one that a reader is waiting for.
 """
 
 from __future__ import annotations
@@ -30,18 +34,22 @@ SNAPSHOT_PART_BYTES = 64 << 10
 BEAT_S = 1.0
 PAUSE_S = 0.003  # minimum interval between parts, to batch commands under load
 OWN_PAUSE_S = 0.025  # the same for a follower that applies its own writes
+PARTS_PER_S = 2000  # for all followers together: about a tenth of a core
+_TIMER_S = 0.001  # an event loop's timer may fire this much early
 
 _decode_reached = msgspec.msgpack.Decoder(FollowerPosition).decode
 
 
 class _Follower:
-    """The index that a follower has reached through its own writes, and when it reported that."""
+    """The state of one stream."""
 
-    __slots__ = ("index", "reported_at")
+    __slots__ = ("awaited", "index", "reported_at", "wakeup")
 
     def __init__(self) -> None:
-        self.index = 0
+        self.index = 0  # reached through its own writes
         self.reported_at = -math.inf
+        self.awaited = 0  # the highest index that one of its readers has waited for
+        self.wakeup = asyncio.Event()
 
 
 class ChangeFeed:
@@ -62,10 +70,8 @@ class ChangeFeed:
         # Commands after this index are all in `_recent`.
         self._complete_after = machine.index
         self.applied_index = machine.index
-        # Lists, so that streams wake in a reproducible order.
-        self._wakeups: list[asyncio.Event] = []
-        self._pausing: list[asyncio.Event] = []
-        self._followers: dict[tuple[str, int], _Follower] = {}
+        self._followers: dict[str, dict[int, _Follower]] = {}  # by node id and stream number
+        self._idle: dict[_Follower, None] = {}  # waiting for a change; ordered, so that they wake reproducibly
 
     def add(self, applied_index: int, stretches: list[CommandRun]) -> None:
         """Buffer newly applied commands and wake the streams."""
@@ -90,7 +96,7 @@ class ChangeFeed:
                 self._buffered -= len(oldest)
                 self._buffered_bytes -= sum(map(len, oldest))
                 self._complete_after = first + len(oldest) - 1
-        if self._wakeups:
+        if self._idle:
             self.wake()
 
     def _extends_last_group(self, first_index: int, count: int, size: int) -> bool:
@@ -110,32 +116,38 @@ class ChangeFeed:
 
     def wake(self) -> None:
         """Wake all idle streams."""
-        for event in self._wakeups:
-            event.set()
+        for follower in self._idle:
+            follower.wakeup.set()
+        self._idle.clear()
 
-    def flush(self) -> None:
-        """Cut the batching delay short, because a reader is waiting."""
-        for event in self._pausing:
-            event.set()
+    def flush(self, peer: str, index: int) -> None:
+        """Send a follower the entries up to `index` without a batching delay, because a reader is waiting."""
+        for follower in self._followers.get(peer, {}).values():
+            if index > follower.awaited:
+                follower.awaited = index
+                follower.wakeup.set()
 
-    async def _pause(self, seconds: float) -> None:
-        event = asyncio.Event()
-        self._pausing.append(event)
-        timer = asyncio.get_running_loop().call_later(seconds, event.set)
+    async def _sleep(self, follower: _Follower, seconds: float) -> None:
+        """Wait until the follower is woken, or for at most `seconds`."""
+        follower.wakeup.clear()
+        timer = asyncio.get_running_loop().call_later(seconds, follower.wakeup.set)
         try:
-            await event.wait()
+            await follower.wakeup.wait()
         finally:
             timer.cancel()
-            self._pausing.remove(event)
+            self._idle.pop(follower, None)
 
     def reached(self, peer: str, raw: bytes) -> None:
         """Record a follower's `FollowerPosition` progress report."""
         with contextlib.suppress(*UNDECODABLE):
             message = _decode_reached(raw)
-            follower = self._followers.get((peer, message.number))
+            follower = self._followers.get(peer, {}).get(message.number)
             if follower is not None:
                 follower.index = max(follower.index, message.index)
-                follower.reported_at = asyncio.get_running_loop().time()
+                if message.awaited:
+                    self.flush(peer, message.awaited)
+                else:
+                    follower.reported_at = asyncio.get_running_loop().time()
 
     async def stream(
         self, index: int, follower: tuple[str, int] = ("", 0), reads: int | None = None
@@ -159,16 +171,16 @@ class ChangeFeed:
     async def _parts_after(
         self, index: int, follower: tuple[str, int], reads: int | None
     ) -> AsyncGenerator[FeedPart, None]:
-        wakeup = asyncio.Event()
-        self._wakeups.append(wakeup)
-        progress = self._followers[follower] = _Follower()
+        peer, number = follower
+        streams = self._followers.setdefault(peer, {})
+        progress = streams[number] = _Follower()
         sent_leader: str | None = None
         sent_replicas: Replicas | None = None
         clock, sent_at = asyncio.get_running_loop().time, -math.inf
+        beat_at = clock() + BEAT_S
         try:
             while True:
-                wakeup.clear()
-                leader = self._leader()
+                leader, now = self._leader(), clock()
                 index = max(index, min(progress.index, self.applied_index))
                 if index < self._complete_after:
                     index, sent_leader = self.applied_index, leader
@@ -178,30 +190,35 @@ class ChangeFeed:
                     sent_replicas = self.replicas()
                     yield FeedPart(index, leader, replicas=sent_replicas)
                 elif self.applied_index > index or leader != sent_leader:
-                    is_ahead = clock() - progress.reported_at < 2 * OWN_PAUSE_S
-                    pause = sent_at + (OWN_PAUSE_S if is_ahead else PAUSE_S) - clock()
-                    if pause > 0 and self.applied_index - index < COMMANDS_PER_PART:
-                        await self._pause(pause)
-                        index = max(index, min(progress.index, self.applied_index))
-                        if index < self._complete_after:
-                            continue
-                    sent_at = clock()
-                    stretches, end = self._after(index)
-                    index, sent_leader = end, leader
-                    yield FeedPart(index, leader, stretches=stretches, is_complete=self._is_complete(index))
+                    is_urgent = progress.awaited > index or self.applied_index - index >= COMMANDS_PER_PART
+                    left_s = sent_at + self._pause_s(progress, now) - now
+                    if left_s > _TIMER_S and not is_urgent:
+                        await self._sleep(progress, left_s)
+                        continue
+                    sent_at, beat_at, sent_leader = now, now + BEAT_S, leader
+                    stretches, index = self._after(index)
+                    yield self._part(index, leader, stretches)
+                elif beat_at - now > _TIMER_S:
+                    self._idle[progress] = None
+                    await self._sleep(progress, beat_at - now)
                 else:
-                    try:
-                        async with asyncio.timeout(BEAT_S):
-                            await wakeup.wait()
-                    except TimeoutError:
-                        yield FeedPart(index, leader, is_complete=self._is_complete(index))
+                    beat_at = now + BEAT_S
+                    yield self._part(index, leader, [])
         finally:
-            self._wakeups.remove(wakeup)
-            if self._followers.get(follower) is progress:
-                del self._followers[follower]
+            if streams.get(number) is progress:
+                del streams[number]
+                if not streams:
+                    del self._followers[peer]
 
-    def _is_complete(self, index: int) -> bool:
-        return index >= self.applied_index and self._is_known()
+    def _pause_s(self, follower: _Follower, now: float) -> float:
+        """Return the minimum interval between two parts for a follower."""
+        is_ahead = now - follower.reported_at < 2 * OWN_PAUSE_S
+        return max(OWN_PAUSE_S if is_ahead else PAUSE_S, min(BEAT_S, len(self._followers) / PARTS_PER_S))
+
+    def _part(self, index: int, leader: str | None, stretches: list[CommandRun]) -> FeedPart:
+        is_complete = index >= self.applied_index and self._is_known()
+        is_throttled = len(self._followers) / PARTS_PER_S > PAUSE_S
+        return FeedPart(index, leader, stretches=stretches, is_complete=is_complete, is_throttled=is_throttled)
 
     def _after(self, index: int) -> tuple[list[CommandRun], int]:
         """Return the commands for the next part and the last index it covers."""

@@ -105,6 +105,8 @@ class FeedFollower:
         self._source = ""
         self._number = 0
         self._reported_at = -math.inf
+        self._is_throttled = False  # as the source last reported
+        self._awaited = 0  # the highest index that it was asked to send without delay
         # Committed local entries by index, waiting for earlier entries to arrive.
         self._own: dict[int, list[bytes]] = {}
         self._own_kept = self._own_bytes = 0
@@ -129,11 +131,12 @@ class FeedFollower:
                 self._reported_at = now
                 self._send(self._source, _encode(FollowerPosition(self._number, self._machine.index)))
 
-    @property
-    def source(self) -> str | None:
-        """The current source if it is throttling its feed after our recent progress report, otherwise None."""
+    def expect(self, index: int) -> None:
+        """Have a source that delays its parts send the entry at `index` immediately, because a reader is waiting."""
         is_ahead = asyncio.get_running_loop().time() < self._reported_at + 2 * OWN_PAUSE_S
-        return self._source if self._source and is_ahead else None
+        if self._source and (is_ahead or self._is_throttled) and index > self._awaited:
+            self._awaited = index
+            self._send(self._source, _encode(FollowerPosition(self._number, self._machine.index, index)))
 
     def _apply_own(self) -> bool:
         """Apply buffered local entries that are next in order. Return whether there were any."""
@@ -274,7 +277,7 @@ class FeedFollower:
             self._late_s, self._late_at = late_s, now
         stream.last_contact_at = self._quiet_since = now
         if stream.number != self._number or not self._source:
-            self._source, self._number = stream.source, stream.number
+            self._source, self._number, self._awaited = stream.source, stream.number, 0
             self._close_streams([other for other in self._streams if other is not stream])
         else:
             self._tries = 0  # reset only on a second message, in case the source is flapping
@@ -285,7 +288,7 @@ class FeedFollower:
             self._restored(index)
 
     def _apply(self, part: FeedPart) -> None:
-        machine = self._machine
+        machine, self._is_throttled = self._machine, part.is_throttled
         changes: list[Change] = []
         fresh: list[CommandRun] = []
         for first, commands in part.stretches:

@@ -93,9 +93,19 @@ class ReadIndexRequests:
 
 
 class ReadBarriers:
-    """Batches read barriers. `ask()` fetches a read index or None; `applied()` returns the local applied index."""
+    """Batches read barriers. `ask()` fetches a read index or None; `applied()` returns the local applied index.
 
-    def __init__(self, *, ask: Callable[[], Awaitable[int | None]], applied: Callable[[], int]) -> None:
+    `awaiting(index)` reports that a read has begun to wait for an entry.
+    """
+
+    def __init__(
+        self,
+        *,
+        ask: Callable[[], Awaitable[int | None]],
+        applied: Callable[[], int],
+        awaiting: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self._awaiting = awaiting
         self._read_index = ask
         self._applied = applied
         self._queued: list[Read] = []
@@ -214,6 +224,7 @@ class ReadBarriers:
         else:
             index = max(index, self._reached[-1][0]) if self._reached else index
             self._reached.append((index, reads))
+            self._awaiting(index)
             self.on_applied()
 
     def _sweep(self) -> None:

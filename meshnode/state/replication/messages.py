@@ -140,6 +140,7 @@ class FeedPart(msgspec.Struct, array_like=True, frozen=True):
     is_complete: bool = False
     replicas: Replicas | None = None  # sent at the start of a stream, and when they change
     history: tuple[Lineage, int] | None = None  # likewise: the replica's lineage, up to its applied index
+    is_throttled: bool = False  # the replica has many followers, and may delay the next part noticeably
 
 
 class Follow(Request[FeedPart], array_like=True, frozen=True):
@@ -158,10 +159,14 @@ class Follow(Request[FeedPart], array_like=True, frozen=True):
 
 
 class FollowerPosition(msgspec.Struct, array_like=True, frozen=True):
-    """A follower's report that it has applied everything up to `index`, which stream `number` may skip."""
+    """A follower's report that it has applied everything up to `index`, which stream `number` may skip.
+
+    `awaited` is an index that a reader is waiting for, to be sent without a batching delay.
+    """
 
     number: int
     index: int
+    awaited: int = 0
 
 
 class Retire(Request[bool], array_like=True, frozen=True):

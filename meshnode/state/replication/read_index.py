@@ -50,25 +50,19 @@ class ReadIndexLookup:
     async def _wait(
         self, leader: str | None, follower: FeedFollower | None, pending: asyncio.Future[int] | None
     ) -> int | None:
-        source, index = None, 0
+        index = 0
         if follower is not None:
             follower.expedite()
-            source = follower.source
         if pending is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(READ_TRY_S):
                     index = await pending
         if index:
-            if source in (None, leader) or index <= self._history.applied():
-                return index
-            # Otherwise send a Barrier to the feed source, which makes it flush.
-        elif not self._directory.known:
+            return index
+        if not self._directory.known:
             await self._directory.locate()
         # The leader comes last if it has just failed to respond, because the link to it may be broken.
-        sources = sorted(self._directory.sources()[:3], key=lambda node: node == leader and not index)
-        if source is not None:
-            sources.insert(0, source)
-        for source in sources:
+        for source in sorted(self._directory.sources()[:3], key=lambda node: node == leader):
             try:
                 return await self._mesh.request(source, Barrier(self._history.position), timeout_s=READ_TRY_S)
             except MeshError:

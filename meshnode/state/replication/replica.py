@@ -45,6 +45,7 @@ from consensus.raft.settings import Settings
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.runtime.driver import Driver
 from meshnode.state.replication.apply_entries import apply_entries
+from meshnode.state.replication.group_commit import GroupCommit
 from meshnode.state.replication.messages import LOST, RAFT, SUBMITTED, CommandRun, Outcome
 from meshnode.state.replication.proposal_batches import OutcomeReceiver, PendingProposals, ProposalBatch
 from meshnode.state.replication.store import Store
@@ -121,6 +122,7 @@ class Replica:
         self._batches = PendingProposals()
         self._accepting: deque[Sequence[ProposalBatch]] = deque()  # handed to the core, `Accepted` not performed yet
         self._waiting: list[ProposalBatch] = []
+        self._group_commit = GroupCommit()
         self._flushing = False
         self._is_batching = False  # the last active tick had several proposals
         self._announcing: asyncio.TimerHandle | None = None
@@ -209,8 +211,8 @@ class Replica:
         batch = self.submit(entries, future)
         return await future, batch.first_index
 
-    def submit(self, entries: list[bytes], receiver: OutcomeReceiver) -> ProposalBatch:
-        """Append entries and report their outcomes to the receiver. Raises EntryTooLarge or EntryTooDeep."""
+    def submit(self, entries: list[bytes], receiver: OutcomeReceiver, writer: str = "") -> ProposalBatch:
+        """Append a node's entries and report their outcomes to the receiver. Raises EntryTooLarge or EntryTooDeep."""
         largest = max(map(len, entries))
         if largest > self._settings.max_entry_bytes:  # check now, so it cannot fail a shared batch
             raise EntryTooLarge(largest, self._settings.max_entry_bytes)
@@ -220,9 +222,12 @@ class Replica:
             self._raise_format(entries)
         batch = ProposalBatch(entries, receiver)
         self._waiting.append(batch)
+        delay_s = self._group_commit.delay_s(writer, _clock())
         if not self._flushing:
             self._flushing = True
-            if self._is_batching:
+            if delay_s:
+                asyncio.get_running_loop().call_later(delay_s, self._flush)
+            elif self._is_batching:
                 asyncio.get_running_loop().call_soon(self._flush)
             else:  # under light load, batching would only add latency
                 asyncio.get_running_loop().call_soon(self._unflush)

@@ -131,7 +131,9 @@ class Replication:
         )
         self._submission.outage, self._submission.request_leader = self._outage, self._route.propose
         self._read_requests = ReadIndexRequests(send)
-        self._barriers = ReadBarriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
+        self._barriers = ReadBarriers(
+            ask=self._read_index, applied=lambda: self._feed.applied_index, awaiting=self._on_awaiting
+        )
         self.freshness = Freshness(self.follow, self._outage)
         self._history = MachineHistory(
             mesh, self.machine, self.freshness, data_dir, applied=lambda: self._feed.applied_index, changed=self._resync
@@ -368,7 +370,7 @@ class Replication:
             return
         responder = SubmitResponder(replica, source, message.number)
         try:
-            responder.batch = replica.submit(message.entries, responder)
+            responder.batch = replica.submit(message.entries, responder, source)
         except Refused as error:
             responder.set_exception(error)
 
@@ -376,7 +378,7 @@ class Replication:
         index = 0 if found.cancelled() or found.exception() is not None else found.result()
         index = index if self._history.confirms(message.position, index) else 0
         self._send(source, SUBMITTED, _encode(Submitted(message.number, [], self.leader, index)))
-        self._feed.flush()  # the peer may be waiting for this index on the feed
+        self._feed.flush(source, index)  # the peer may be waiting for this index on the feed
 
     def receive_answer(self, source: str, raw: bytes) -> None:
         """Handle the response to a write or read index request."""
@@ -416,7 +418,7 @@ class Replication:
             raise NoLeader("this replica has no leader; try another", retry_after_s=0.1)
         if not self._history.confirms(message.position, index):
             raise NoLeader("this replica has another history than the reader", retry_after_s=1.0)
-        self._feed.flush()  # the caller waits for this index on the feed
+        self._feed.flush(caller.peer, index)  # the caller waits for this index on the feed
         return index
 
     def _answer_follow(self, message: Follow, caller: Caller) -> AsyncIterator[FeedPart]:
@@ -475,6 +477,10 @@ class Replication:
         if not barrier.cancelled() and barrier.exception() is None:
             self.freshness.mark_synced()
             self._on_progress()
+
+    def _on_awaiting(self, index: int) -> None:
+        if self._follower is not None:
+            self._follower.expect(index)
 
     def _on_progress(self) -> None:
         self._barriers.on_applied()

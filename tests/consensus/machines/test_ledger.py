@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from consensus.machines import formats
@@ -111,3 +113,16 @@ def test_limits_need_their_format_and_survive_snapshots() -> None:
     assert other.ledger.rules("gpt") == Rules(requests=100)
     other.restore(machine.snapshot(reads=formats.FIRST))
     assert len(other.ledger) == 0
+
+
+def test_running_totals_give_the_same_grants_as_a_restored_ledger() -> None:
+    rng, ledger, restored = random.Random(1), Ledger(), Ledger()
+    ledger.apply(0, Limit("gpt", Rules(parallel=12, money=5_000)))
+    for serial in range(1, 1500):
+        restored.restore(ledger.dump())
+        amounts = [sorted(rng.randrange(most) for _ in range(3)) for most in (6, 400)]
+        kinds = zip(("parallel", "money"), amounts, strict=True)
+        wants = tuple(Want("gpt", kind, need, wanted, used, serial // 300) for kind, (used, need, wanted) in kinds)
+        take = Take(rng.choice("abcdef"), 1 + serial // 130, serial, wants, rng.randrange(1000))
+        assert ledger.apply(serial * 50, take) == restored.apply(serial * 50, take)
+        assert ledger.dump() == restored.dump()

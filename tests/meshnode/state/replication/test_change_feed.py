@@ -12,6 +12,7 @@ from consensus.machines.composite import Machine
 from meshnode.state.replication import change_feed as module
 from meshnode.state.replication.change_feed import ChangeFeed
 from meshnode.state.replication.messages import FeedPart, FollowerPosition
+from tests.simulation.replication.loop import VirtualLoop, run
 
 
 def indexes(parts: list[FeedPart]) -> list[int]:
@@ -90,10 +91,12 @@ async def test_waiting_reader_ends_the_batching_delay(monkeypatch: pytest.Monkey
     assert indexes([await anext(stream)]) == [1]
     feed.add(2, [(2, [b"y"])])
     pending = asyncio.ensure_future(anext(stream))
-    while not pending.done():
-        feed.flush()
-        await asyncio.sleep(0)
-    assert indexes([pending.result()]) == [2]
+    await asyncio.sleep(0)
+    feed.flush("another follower", 2)
+    await asyncio.sleep(0)
+    assert not pending.done()
+    feed.flush("", 2)
+    assert indexes([await pending]) == [2]
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
@@ -107,13 +110,38 @@ async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: p
     assert indexes([await anext(stream)]) == [1]
     feed.add(2, [(2, [b"y"])])
     pending = asyncio.ensure_future(anext(stream))
-    while not feed._pausing:  # noqa: ASYNC110 - there is no event for it
-        await asyncio.sleep(0)
+    await asyncio.sleep(0)
     for index in range(3, 9):
         feed.add(index, [(index, [b"z"])])
-    feed.flush()
+    feed.flush("", 8)
     assert (await pending).done
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+def test_many_followers_share_a_bounded_number_of_parts() -> None:
+    loop, feed = VirtualLoop(), ChangeFeed(Machine(), lambda: "leader")
+    received: dict[str, list[FeedPart]] = {f"n{number}": [] for number in range(200)}
+
+    async def follow(name: str) -> None:
+        async for part in feed.stream(0, (name, 1)):
+            received[name].append(part)
+
+    async def write_for_a_second() -> None:
+        tasks = [loop.create_task(follow(name)) for name in received]
+        for index in range(1, 701):
+            feed.add(index, [(index, [b"x"])])
+            await asyncio.sleep(1 / 700)
+        feed.reached("n0", msgspec.msgpack.encode(FollowerPosition(1, 0, awaited=701)))
+        feed.add(701, [(701, [b"awaited"])])
+        await asyncio.sleep(0.001)
+        assert [name for name, parts in received.items() if parts[-1].applied_index == 701] == ["n0"]
+        await asyncio.sleep(0.1)
+        assert not any(task.done() for task in tasks)
+
+    run(loop, write_for_a_second())
+    assert all(indexes(parts) == [*range(1, 702)] and parts[-1].is_throttled for parts in received.values())
+    assert sum(map(len, received.values())) < 1.3 * module.PARTS_PER_S
+    assert not feed._followers
 
 
 def reached(feed: ChangeFeed, index: int, number: int = 3) -> None:
