@@ -20,6 +20,7 @@ import msgspec
 from meshnode import usage
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.unix_socket import framed, read_frame
+from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.errors import Closed, MeshError, Unreachable, error_of
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
@@ -186,22 +187,14 @@ class WorkerClient:
     """A worker process's connection to its node, and the thread that runs it."""
 
     def __init__(self, path: str) -> None:
-        self._loop = asyncio.new_event_loop()
-        threading.Thread(target=self._loop.run_forever, name="meshnode models", daemon=True).start()
+        self._loop = LoopThread("meshnode models", subject="this model client", reopen="use session.models")
+        self.submit = self._loop.submit
         self._connection = _Connection(path)
         self.services = NodeServices(self.submit, self._connection.admit, self._connection.upstream)
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """Schedule a coroutine on the client's event loop."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop)
-
     def cache_request(self, request: CacheRequest, timeout_s: float) -> bytes | None:
         """Send a cache request and block for its result. Raises Unreachable or OSError, including TimeoutError."""
-        future = self.submit(self._connection.cache_request(request))
-        try:
-            return future.result(timeout_s)
-        finally:
-            future.cancel()
+        return self._loop.run(self._connection.cache_request(request), timeout_s)
 
     async def ask(self, origin: Origin, call: Call) -> Answer:
         """Send a model request and record its usage."""

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from concurrent.futures import Future, InvalidStateError
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
@@ -17,8 +14,10 @@ import msgspec
 import structlog
 
 from meshnode.core.config.node import Config
+from meshnode.core.runtime.event_loop import new_loop
+from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.detached.blocking_api import BlockingDetachedRuns
-from meshnode.errors import AppError, Closed, InvalidInput
+from meshnode.errors import AppError, InvalidInput
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
@@ -62,8 +61,6 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode")
 
 T = TypeVar("T")
-LATE_S = 5.0  # grace period for calls still running at close
-_TOO_LATE = "this mesh was closed before the call completed; connect again"
 
 
 class BlockingMesh:
@@ -74,24 +71,17 @@ class BlockingMesh:
     """
 
     def __init__(self, config: Config, app: App | None = None) -> None:
-        self._closed = False
-        # for code that runs on the event loop
-        self._waiting: dict[Future[Any], tuple[Coroutine[Any, Any, Any], ...]] = {}
-        self._answering: set[asyncio.Task[Any]] = set()
-        self._ending = False
         self._warned_of_model = False
         self._warned_of_version: set[str] = set()
-        self._pid = os.getpid()
         self._link: Link | None = None
         self._shared_cache: SharedCache | None = None
         self._gateway: HttpServer | None = None
-        self._loop = _new_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="meshnode", daemon=True)
-        self._thread.start()
+        self._loop = LoopThread("meshnode", subject="this mesh", reopen="connect", new_loop=new_loop)
+        self._submit, self._run = self._loop.submit, self._loop.run
         try:
             self._node = self._run(_start(config, app))
         except BaseException:
-            self._stop_loop()
+            self._loop.close()
             raise
         self._stop_offering = offer(self._start_private_gateway, self._services)
 
@@ -348,7 +338,7 @@ class BlockingMesh:
 
     def close(self) -> None:
         """Leave the mesh and stop the thread; safe to call twice."""
-        if self._closed or os.getpid() != self._pid:  # an exiting forked child must not close its parent's mesh
+        if self._loop.is_closed or self._loop.is_inherited:  # an exiting forked child must not close its parent's mesh
             return
         self._stop_offering()
         if self._shared_cache is not None:
@@ -356,8 +346,7 @@ class BlockingMesh:
         try:
             self._run(self._leave())
         finally:
-            self._closed = True
-            self._stop_loop(self._leave())  # runs to completion even if interrupted
+            self._loop.close(self._leave())
 
     async def _leave(self) -> None:
         if self._gateway is not None:
@@ -374,11 +363,14 @@ class BlockingMesh:
 
     def _services(self) -> NodeServices | None:
         """Return the node's services for DSPy's model clients, or None in a forked child, which has no node."""
-        if os.getpid() != self._pid:
+        if self._loop.is_inherited:
             return None
         models = self._node.models
         return NodeServices(
-            self._submit, models.direct.admit, models.upstream, lambda: threading.current_thread() is not self._thread
+            self._submit,
+            models.direct.admit,
+            models.upstream,
+            lambda: threading.current_thread() is not self._loop.thread,
         )
 
     def _start_private_gateway(self) -> GatewayAddress:
@@ -390,82 +382,9 @@ class BlockingMesh:
         self._submit(self._gateway.start())
         return reach
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        if self._closed:
-            work.close()
-            raise Closed("this mesh is closed; connect again")
-        if os.getpid() != self._pid:
-            work.close()
-            raise Closed(
-                "this mesh belongs to the parent process, and a forked child can't use it; connect in the child"
-            )
-        answering = self._answer(work)
-        try:
-            future = asyncio.run_coroutine_threadsafe(answering, self._loop)
-        except RuntimeError:  # closed since the check above
-            answering.close()
-            work.close()
-            raise Closed("this mesh is closed; connect again") from None
-        self._waiting[future] = answering, work
-        future.add_done_callback(lambda _: self._waiting.pop(future, None))
-        if self._loop.is_closed():
-            self._fail_pending()
-        return future
-
-    async def _answer(self, work: Coroutine[Any, Any, T]) -> T:
-        task = asyncio.current_task()
-        assert task is not None, "a submitted coroutine must run in a task"
-        self._answering.add(task)
-        try:
-            return await work
-        except asyncio.CancelledError:
-            if self._ending:
-                raise Closed(_TOO_LATE) from None
-            raise
-        finally:
-            self._answering.discard(task)
-
-    def _fail_pending(self) -> None:
-        """Fail the calls that were submitted after the loop stopped."""
-        for future, begun in list(self._waiting.items()):
-            with suppress(InvalidStateError):
-                future.set_exception(Closed(_TOO_LATE))
-            for coroutine in begun:
-                with suppress(RuntimeError):  # the coroutine refused to close
-                    coroutine.close()
-
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        future = self._submit(work)
-        try:
-            return future.result()
-        except BaseException:
-            future.cancel()
-            raise
-
     @staticmethod
     async def _now(read: Callable[[], T]) -> T:
         return read()
-
-    def _stop_loop(self, *last: Awaitable[None]) -> None:
-        asyncio.run_coroutine_threadsafe(self._end(*last), self._loop)
-        self._thread.join()
-        self._loop.close()
-        self._fail_pending()
-
-    async def _end(self, *last: Awaitable[None]) -> None:
-        """Stop the loop after `last` and all cancelled tasks have finished. Pending calls fail with Closed.
-
-        Closing the loop during a node's start or stop could hang beyond the reach of Ctrl-C.
-        """
-        cancelled = [task for task in asyncio.all_tasks() if task.cancelling()]
-        await asyncio.gather(*cancelled, *last, return_exceptions=True)
-        self._ending = True
-        late = list(self._answering)
-        for task in late:
-            task.cancel()
-        if late:
-            await asyncio.wait(late, timeout=LATE_S)
-        asyncio.get_running_loop().stop()
 
 
 def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> BlockingMesh:
@@ -493,14 +412,6 @@ async def _start(config: Config, app: App | None) -> Node:
     finally:
         reporter.cancel()
     return node
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    try:
-        import uvloop
-    except ImportError:  # not on Windows
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
 
 
 __all__: Sequence[str] = ["BlockingMesh", "connect"]

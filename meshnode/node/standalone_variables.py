@@ -17,15 +17,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import threading
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextvars import Token
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshnode.core.config.state_url import StateBackendUrl, read_url
 from meshnode.core.logs import log_as_a_library
-from meshnode.errors import Closed, ConfigError, NoLeader
+from meshnode.core.runtime.loop_thread import LoopThread
+from meshnode.errors import ConfigError, NoLeader
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.backends.log_protocol import Log
 from meshnode.state.backends.memory import memory_log
@@ -35,8 +35,6 @@ from meshnode.state.variables import Variables
 
 if TYPE_CHECKING:
     from meshnode.programs.app import App
-
-T = TypeVar("T")
 
 
 def open_backend(url: str) -> LogState:
@@ -65,8 +63,6 @@ class VariablesAt:
         self._state = open_backend(url)
         self._variables = Variables(self._state, app.variables if app is not None else {}, writer)
         self._timeout_s = timeout_s
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
         self._seen: Token[Mapping[str, Any]] | None = None
 
     async def __aenter__(self) -> Variables:
@@ -81,25 +77,25 @@ class VariablesAt:
         await self._state.close()
 
     def __enter__(self) -> BlockingVariables:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="meshnode variables", daemon=True)
-        self._thread.start()
+        self._loop = LoopThread(
+            "meshnode variables", subject="this variable store", reopen="call meshnode.variables_at"
+        )
         try:
-            self._run(self._open())
+            self._loop.run(self._open())
         except BaseException:
-            self._end()
+            self._loop.close()
             raise
         self._seen = variables_here.set(_Shared(self._variables))
-        return BlockingVariables(self._run, self._variables)
+        return BlockingVariables(self._loop.run, self._variables)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._forget()
         try:
-            self._run(self._state.close())
+            self._loop.run(self._state.close())
         finally:
-            self._end()
+            self._loop.close()
 
     async def _open(self) -> None:
         try:
@@ -120,24 +116,6 @@ class VariablesAt:
         if self._seen is not None:
             with contextlib.suppress(ValueError):  # an async fixture may exit in a different context
                 variables_here.reset(self._seen)
-
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        if self._loop is None or self._loop.is_closed():
-            work.close()
-            raise Closed("these variables are closed; open them again with meshnode.variables_at")
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        try:
-            return future.result()
-        except BaseException:
-            future.cancel()
-            raise
-
-    def _end(self) -> None:
-        assert self._loop is not None
-        assert self._thread is not None
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
 
 
 class _Shared(Mapping[str, Any]):

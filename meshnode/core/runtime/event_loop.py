@@ -9,10 +9,16 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine like `asyncio.run`, using uvloop if it is installed (not on Windows)."""
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Create an event loop, using uvloop if it is installed (not on Windows)."""
     try:
         import uvloop
     except ImportError:
-        return asyncio.run(work)
-    return uvloop.run(work)
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
+
+
+def run(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine like `asyncio.run`, on such a loop."""
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        return runner.run(work)

@@ -13,24 +13,24 @@ import pytest
 
 import meshnode
 from channels.thread_priority import is_io_thread, threads
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.core.runtime.loop_thread import LoopThread
 from tests.support.ports import silent_seed
 
 
 def interrupt_after(moment: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
     """Interrupt later waits on the node's loop once `moment` returns."""
-    submit = BlockingMesh._submit
+    submit = LoopThread.submit
 
-    def result() -> None:
+    def result(timeout: float | None = None) -> None:
         moment()
         raise KeyboardInterrupt
 
-    def submit_interrupted(mesh: BlockingMesh, work: Coroutine[Any, Any, Any]) -> Future[Any]:
-        future = submit(mesh, work)
+    def submit_interrupted(loop: LoopThread, work: Coroutine[Any, Any, Any]) -> Future[Any]:
+        future = submit(loop, work)
         monkeypatch.setattr(future, "result", result)
         return future
 
-    monkeypatch.setattr(BlockingMesh, "_submit", submit_interrupted)
+    monkeypatch.setattr(LoopThread, "submit", submit_interrupted)
 
 
 def test_ctrl_c_while_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,7 +45,7 @@ def test_ctrl_c_while_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     leaving, abandoned, left = threading.Event(), threading.Event(), threading.Event()
     mesh = meshnode.connect()
-    leave, join = meshnode.Node.drain, mesh._thread.join
+    leave, join = meshnode.Node.drain, mesh._loop.thread.join
 
     async def leave_slowly(node: meshnode.Node) -> None:
         leaving.set()
@@ -58,7 +58,7 @@ def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
         join()
 
     monkeypatch.setattr(meshnode.Node, "drain", leave_slowly)
-    monkeypatch.setattr(mesh._thread, "join", join_thread)
+    monkeypatch.setattr(mesh._loop.thread, "join", join_thread)
     interrupt_after(leaving.wait, monkeypatch)
     with pytest.raises(KeyboardInterrupt):
         mesh.close()

@@ -24,7 +24,7 @@ def test_within_the_block_declared_variables_give_the_shared_values() -> None:
         with pytest.raises(meshnode.InvalidInput, match=r"^warmth: .*rule: le"):
             variables.set("warmth", 5.0)
     assert (warmth.get(), strategy.build()) == (0.7, 1)
-    with pytest.raises(meshnode.Closed, match="open them again"):
+    with pytest.raises(meshnode.Closed, match="variables_at again"):
         variables.get("warmth")
 
 
