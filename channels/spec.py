@@ -130,6 +130,7 @@ INFERENCE = ChannelSpec(
     name="inference",
     port_offset=1,
     loss_rule="refuse",
+    in_flight=4096,
     body_bytes=64 * MIB,
     chunk_from=32 * KIB,
     packet_bytes=16 * KIB,

@@ -22,7 +22,8 @@ import msgspec
 
 from meshnode.errors import InvalidInput
 from meshnode.models.json_bodies import encode, fields_of
-from meshnode.models.responses.stream import ByteStream, CompletionCallback, ResponseStream
+from meshnode.models.responses.sources import ByteStream
+from meshnode.models.responses.stream import CompletionCallback, ResponseStream
 from meshnode.models.responses.usage_types import Usage as Usage
 from meshnode.models.responses.usage_types import UsageDetails as UsageDetails
 

@@ -17,6 +17,7 @@ from meshnode.mesh import Mesh, Request
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
+from meshnode.models.responses.sources import DeliveryQueue, Pump
 from meshnode.models.routing.advertisements import NodeOffers, Offer
 from meshnode.models.routing.stored_responses import HoldsResponse
 from meshnode.programs.tasks.model_requests import clock_stopped
@@ -74,6 +75,7 @@ class RemoteEndpoint:
         self.advertised = advertised
         self._mesh = mesh
         self._window = Throttle(MAX_FORWARDED)
+        self._deliveries = DeliveryQueue()
         # Other nodes' requests, according to the last response and to an advertisement received since.
         self._reported_others = 0
         self._reported_at = -math.inf
@@ -158,7 +160,10 @@ class RemoteEndpoint:
             await _close(parts)
             self._update_load(first)
             return Answer(first.status, first.body, headers=first.headers, usage=first.usage)
-        return Answer(first.status, chunks=_Parts(first, parts, self, name), headers=first.headers)
+        source = Pump(_Parts(first, parts, self, name)).start(self._deliveries)
+        if first.body:
+            source.feed(first.body)
+        return Answer(first.status, chunks=source, headers=first.headers)
 
     def _update_load(self, part: ResponsePart) -> None:
         if part.in_flight >= 0:
@@ -253,24 +258,17 @@ class RemoteEndpoints:
 
 
 class _Parts:
-    """The chunks of a response streamed by a peer."""
+    """The chunks of a response streamed by a peer, after the first."""
 
     def __init__(
         self, first: ResponsePart, parts: AsyncIterator[ResponsePart], endpoint: RemoteEndpoint, name: str
     ) -> None:
         self._name = name
-        self._first = first.body
         self._parts = parts
         self._endpoint = endpoint
         self.usage = first.usage
 
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
     async def __anext__(self) -> bytes:
-        if self._first:
-            first, self._first = self._first, b""
-            return first
         while True:
             try:
                 part = await self._parts.__anext__()

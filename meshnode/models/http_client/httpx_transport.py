@@ -14,7 +14,7 @@ from socksio import SOCKSError
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
-from meshnode.models.responses.stream import PushSource
+from meshnode.models.responses.sources import DeliveryQueue, Pump
 
 _ERRORS = (httpx2.HTTPError, SOCKSError, OSError)
 
@@ -27,6 +27,7 @@ class HttpxTransport:
             if logger.level == logging.NOTSET:
                 logger.setLevel(logging.WARNING)  # they log every request's URL
         self._connect_timeout_s = connect_timeout_s
+        self._deliveries = DeliveryQueue()
         self._readers: set[asyncio.Task[None]] = set()
         try:
             self._client = httpx2.AsyncClient(
@@ -70,10 +71,11 @@ class HttpxTransport:
         status, received = response.status_code, dict(response.headers)
         if not is_event_stream(status, received):
             return UpstreamResponse(status, received, await _read_body(response, origin), None)
-        reader = _StreamReader(response, origin)
+        reader = Pump(_StreamedBody(response, origin))
+        stream = reader.start(self._deliveries)
         self._readers.add(reader.task)
         reader.task.add_done_callback(self._readers.discard)
-        return UpstreamResponse(status, received, None, reader.stream)
+        return UpstreamResponse(status, received, None, stream)
 
     async def aclose(self) -> None:
         """Abort all connections."""
@@ -94,36 +96,20 @@ class HttpxTransport:
         return Unreachable(f"{origin}: {getattr(error, 'strerror', None) or str(error) or 'connection failed'}")
 
 
-class _StreamReader:
-    """Feeds a `PushSource` from its own task, so that cancelling one read does not break the stream."""
-
+class _StreamedBody:
     def __init__(self, response: httpx2.Response, origin: str) -> None:
-        self.stream = PushSource(self)
-        self._resumed = asyncio.Event()
-        self.task = asyncio.get_running_loop().create_task(self._read(response, origin))
+        self._chunks = response.aiter_bytes()
+        self._origin = origin
+        self._response = response
 
-    def resume(self) -> None:
-        """Resume reading after backpressure."""
-        self._resumed.set()
-
-    def abort(self) -> None:
-        """Close the connection."""
-        # Deferred, because a task that is cancelled before it starts would not close the response.
-        self.task.get_loop().call_soon(self.task.cancel)
-
-    async def _read(self, response: httpx2.Response, origin: str) -> None:
-        failure: MeshError | None = RemoteError(f"the connection to {origin} was closed", code="broken_off")
+    async def __anext__(self) -> bytes:
         try:
-            async for chunk in response.aiter_bytes():
-                if not self.stream.feed(chunk):
-                    self._resumed.clear()
-                    await self._resumed.wait()
-            failure = None
+            return await anext(self._chunks)
         except _ERRORS as error:
-            failure = _broken(origin, error)
-        finally:
-            self.stream.end(failure)
-            await response.aclose()
+            raise _broken(self._origin, error) from None
+
+    async def aclose(self) -> None:
+        await self._response.aclose()
 
 
 async def _read_body(response: httpx2.Response, origin: str) -> bytes:

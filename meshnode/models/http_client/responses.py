@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from meshnode.models.responses.stream import ByteStream
+from meshnode.models.responses.sources import ByteStream
 
 MAX_BODY_BYTES = 64 * 1024 * 1024
 IDLE_S = 50.0  # many servers and routers drop connections that are idle for a minute

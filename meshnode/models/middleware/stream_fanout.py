@@ -9,7 +9,7 @@ from collections.abc import Callable
 import msgspec
 
 from meshnode.models.request_types import Answer, Usage
-from meshnode.models.responses.stream import PushSource
+from meshnode.models.responses.sources import PushSource
 
 
 class SharedCost:

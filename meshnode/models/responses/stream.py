@@ -4,123 +4,21 @@
 
 Providers and middleware add filters instead of wrapping the stream, so a chunk is framed once and passes through no
 coroutines. The reader iterates over the stream or calls `pipe`. With `pipe` and a `PushSource`, a chunk is filtered and
-written in the callback that received it, and the reader's task wakes only for backpressure or at the end.
+written in a callback, and the reader's task wakes only for backpressure or at the end.
 """
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Protocol, TypeAlias
+from typing import TypeAlias
 
 from meshnode.core.sse import SseParser
+from meshnode.models.responses.sources import ByteStream, PushSource
 from meshnode.models.responses.stream_timer import StreamTimer
 from meshnode.models.responses.usage_types import Usage
 
-PAUSE_BYTES = 64 * 1024  # unread data above which a `PushSource` pauses its connection
-
 CompletionCallback: TypeAlias = Callable[[BaseException | None, Usage | None], None]
-
-
-class ByteStream(Protocol):
-    """A byte stream that must be read to the end or closed. It may report tokens in a `usage` attribute."""
-
-    async def __anext__(self) -> bytes:
-        """Wait for and return the next bytes."""
-        ...
-
-    async def aclose(self) -> None:
-        """Close the stream, which stops the server. Safe to call repeatedly and after the end."""
-        ...
-
-
-class Producer(Protocol):
-    """The connection that feeds a `PushSource`."""
-
-    def resume(self) -> None:
-        """Resume reading after backpressure."""
-        ...
-
-    def abort(self) -> None:
-        """Close the connection."""
-        ...
-
-
-class PushSource:
-    """A source fed by callbacks. Data that arrives between two reads is returned as one chunk.
-
-    sink: while set, it takes the data that arrives during a read. The read returns only once the sink returns False.
-    """
-
-    __slots__ = ("__weakref__", "_error", "_parts", "_producer", "_size", "_waiter", "sink", "usage")
-
-    def __init__(self, producer: Producer) -> None:
-        self._producer: Producer | None = producer  # None once the response has ended
-        self._parts: list[bytes] = []
-        self._size = 0
-        self._error: BaseException | None = None
-        self._waiter: asyncio.Future[None] | None = None
-        self.sink: Callable[[bytes], bool] | None = None
-        self.usage: Usage | None = None
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the stream has neither ended nor been closed by its reader."""
-        return self._producer is not None
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        while not self._parts:
-            if self._producer is None:
-                raise self._error or StopAsyncIteration
-            self._waiter = asyncio.get_running_loop().create_future()
-            try:
-                await self._waiter
-            finally:
-                self._waiter = None
-        chunk = b"".join(self._parts)
-        self._parts.clear()
-        if self._size > PAUSE_BYTES and self._producer is not None:
-            self._producer.resume()
-        self._size = 0
-        return chunk
-
-    async def aclose(self) -> None:
-        """Stop reading, and abort the connection if the response is incomplete."""
-        self._parts.clear()
-        producer, self._producer = self._producer, None
-        if producer is not None:
-            producer.abort()
-
-    def __del__(self) -> None:
-        if self._producer is not None:
-            self._producer.abort()
-
-    def feed(self, chunk: bytes) -> bool:
-        """Deliver received data. Return False if the producer should pause."""
-        if self._producer is None:
-            return True  # the reader has closed it
-        if self.sink is not None and self._waiter is not None:
-            if self.sink(chunk):
-                return True
-            chunk = b""
-        self._parts.append(chunk)
-        self._size += len(chunk)
-        self._wake()
-        return self._size <= PAUSE_BYTES
-
-    def end(self, error: BaseException | None = None) -> None:
-        """Mark the end of the stream, optionally with an error."""
-        self._producer, self._error = None, error
-        self._wake()
-
-    def _wake(self) -> None:
-        waiter, self._waiter = self._waiter, None
-        if waiter is not None and not waiter.done():
-            waiter.set_result(None)
 
 
 class EventFilter(ABC):

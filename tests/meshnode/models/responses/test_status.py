@@ -19,7 +19,7 @@ from meshnode.models.middleware.single_flight import FROM_CACHE, with_sharing
 from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.providers.http_responses import streamed_response
 from meshnode.models.request_types import Answer, Call, Form
-from meshnode.models.responses.stream import PushSource
+from meshnode.models.responses.sources import PushSource
 from meshnode.models.translation.stream import event_of
 from tests.meshnode.models.clock import run
 from tests.meshnode.models.stub import Stub, StubHandler, chat_handler, chunk, completion, events, whole

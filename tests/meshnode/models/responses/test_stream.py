@@ -15,8 +15,8 @@ from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.providers.http_responses import streamed_response
 from meshnode.models.request_types import Answer
 from meshnode.models.responses import status as response_status
+from meshnode.models.responses.sources import PAUSE_BYTES, PushSource
 from meshnode.models.responses.status import StreamStatus
-from meshnode.models.responses.stream import PAUSE_BYTES, PushSource
 from meshnode.models.translation.stream import event_of
 
 
