@@ -8,15 +8,14 @@ import re
 import tomllib
 from urllib.parse import unquote
 
-import click
 import pytest
 
-from meshnode.cli.node.start import start
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.node import Config
 from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
+from tests.docs import settings
 from tests.docs.pages import PAGES, ROOT, Piece, anchors, blocks, code, links
 from tests.meshnode.server.standin import StandIn
 from tests.meshnode.server.test_app import routes_of
@@ -58,12 +57,9 @@ def test_data_in_blocks_can_be_read() -> None:
             assert tomllib.loads(one.text).keys() <= Config.model_fields.keys(), str(one)
 
 
-def test_each_setting_has_its_row_with_its_flag() -> None:
-    (page,) = (page for page in PAGES if page.name == "settings.md")
-    table = page.read_text().partition("| setting | flag |")[2].partition("\n\n")[0].splitlines()[2:]
-    rows = [[cell.strip(" `") for cell in row.split("|")[1:3]] for row in table]
-    flags = {option.name: option.opts[0] for option in start.params if isinstance(option, click.Option)}
-    assert sorted(rows) == sorted([name, flags.get(name, "")] for name in Config.model_fields)
+def test_settings_reference_is_up_to_date() -> None:
+    assert settings.PAGE.read_text() == settings.written(), "bring it up to date: python -m tests.docs.settings"
+    assert [name for name, field in Config.model_fields.items() if not field.description] == []
 
 
 def test_each_setting_of_a_model_has_its_row() -> None:

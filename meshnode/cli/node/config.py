@@ -10,11 +10,10 @@ import click
 from meshnode.cli.common.options import json_option, node_option
 from meshnode.cli.common.output import print_json, print_table
 from meshnode.cli.connection.http_client import get
-from meshnode.cli.node.options import load, settings_options
+from meshnode.cli.node.options import SettingsCommand, load
 
 
-@click.command()
-@settings_options
+@click.command(cls=SettingsCommand)
 @node_option
 @json_option
 def config(file: Path | None, node: str | None, as_json: bool, **settings: Any) -> None:

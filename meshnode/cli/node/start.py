@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.node.options import load, settings_options
+from meshnode.cli.node.options import SettingsCommand, load
 from meshnode.core.runtime.garbage_collection import infrequent_collections
 from meshnode.core.runtime.zombie_reaper import fork_if_init
 
@@ -15,8 +15,7 @@ if TYPE_CHECKING:
     from meshnode.core.logs import LogFormat
 
 
-@click.command()
-@settings_options
+@click.command(cls=SettingsCommand)
 @click.option(
     "--log-format",
     type=click.Choice(["auto", "json", "text"]),

@@ -19,10 +19,11 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import ByteSize, Field, PrivateAttr, ValidationError, ValidationInfo, field_validator
 from pydantic.fields import FieldInfo
-from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource, SettingsConfigDict
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from meshnode.core.addresses import BASE_PORT, has_port, join_address, split_address
 from meshnode.core.config.controllers import read as read_controllers
+from meshnode.core.config.flags import Flag, Unset
 from meshnode.core.config.limits import read_limits
 from meshnode.core.config.models import checked, read_models, urls_by_model
 from meshnode.core.config.parsing import normalize_setting
@@ -41,110 +42,174 @@ _file: ContextVar[Mapping[str, SourcedValue]] = ContextVar("_file", default=Mapp
 _name_of: ContextVar[Callable[[str], str]] = ContextVar("_name_of", default=lambda _: "argument")
 #: The file and environment values for the Config under construction.
 _base_values: ContextVar[Mapping[str, SourcedValue]] = ContextVar("_below", default=MappingProxyType({}))
-_SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links", "outbound_only")
 
 
 class Config(BaseSettings):
-    """Settings of one node. Times are in seconds. docs/settings.md lists them all.
+    """Settings of one node. docs/settings.md and `meshnode start --help` describe them.
 
-    name: the node's display name. None: the host name and the first digits of the node id.
-    seeds: HOST:PORT addresses of members to join through.
-    bind: the address to listen on. advertise: the HOST or HOST:PORT that peers connect to, if different.
-    port: the base port. Gossip uses it (UDP), the channels the next four, HTTP the fifth. 0 picks free ports.
-    role: a "node" runs tasks and votes. A "client" joins, calls and evaluates but runs no tasks. It votes only
-        in a mesh that it bootstrapped, until nodes join.
-    voters: the number of nodes that vote on shared state; must be odd.
-    voter: whether this node is one of them. "auto": unless the mesh has a steadier host.
-    bootstrap_expect: the number of nodes that bootstrap a mesh together, each with the others as seeds. None: a
-        node bootstraps if it has no seeds or is its own first seed.
-    worker_memory_mb: a worker process above this limit is killed and its tasks are retried. None: no limit.
-    lm_cache: the size of this node's part of the shared response cache ("64MiB"). 0 disables it. None: a node
-        that runs programs holds 64 MiB for DSPy's responses, and the gateway caches nothing.
-    lm_cache_timeout_s: how long to wait for that cache before calling the model.
-    models: the models that this node offers to the mesh, by name (`meshnode.core.config.models`).
-    models_file: a TOML file with more models. `meshnode models reload` reads it again.
-    model_urls: NAME=URL shorthand for OpenAI-compatible servers. A name may have several.
-    providers: vendors whose models are all offered, with the keys in their usual variables.
-    discover_models: offer the models of servers found on their default ports on this host.
-    limits: rate limits and budgets for users and programs (`meshnode.core.config.limits`).
-    controllers: the mode and bounds of each controller (`meshnode.core.config.controllers`).
-    model_key_file: a file with the API key of this node's model gateway. None: a persistent per-user key.
-    model_origins: browser origins that may call the gateway, such as http://localhost:3000.
-    variables_url: the state backend for variables and sessions; must match on all nodes. None: the mesh itself.
-    accept_apps: the directory for jobs, and for apps deployed with `meshnode app push`. None: both are rejected.
-    job_slots: how many jobs run here concurrently. job_disk: the most that one of them may write.
-    data_dir: the directory for identity and state. None: nothing is persisted, and each start is a new node.
-    key_file: the mesh key (`meshnode keygen`). None: only a loopback address may be bound.
-    certificate_file: this node's certificate, if the mesh requires one. None: identity.cert in data_dir.
-    insecure: 1 disables encryption, even with a key. 2 also allows that on a non-loopback address.
-    outbound_only: reach the mesh through one TCP port of a member, even if peers could dial this node.
-    direct_links: send small calls and replicated writes over direct TCP links, to peers that also enable them.
-    gossip_profile, gossip_transport: gossip timing, and "tcp" where UDP is blocked; must match on all nodes.
-    http_bind: the HTTP listen address. http_read: "token" requires a credential for reads, as changes always do.
-    http_hosts: further host names that requests without a credential may use.
-    tls_cert_file, tls_key_file: a PEM certificate chain and its key, to serve HTTPS instead of HTTP.
-    token_file: a file with the node token, which allows changes over HTTP. None: a new token at each start.
-    page_edits: let the dashboard change variables, with the token.
-    spans: record a span per operation for `meshnode tap` and OpenTelemetry; sampled under load.
-    otlp: the URL of an OpenTelemetry collector for the spans; requires the `otel` extra.
+    Each field is a setting's only declaration: its flag, its help and its row in the reference are generated from it.
     """
 
     model_config = SettingsConfigDict(extra="forbid", frozen=True)
 
-    name: str | None = Field(None, min_length=1, max_length=64)
-    seeds: Annotated[tuple[str, ...], NoDecode] = ()
-    bind: str = Field("127.0.0.1", min_length=1)
-    port: int = Field(BASE_PORT, ge=0, le=65530)
-    advertise: str | None = None
-    role: Literal["node", "client"] = "node"
-    tags: Annotated[dict[str, str], NoDecode] = {}
-    app: str | None = None
-    accept_apps: Path | None = None
-    job_slots: int = Field(4, ge=1, le=256)
-    job_disk: ByteSize = Field(ByteSize(20 << 30), ge=1 << 20)
-    workers: int = Field(1, ge=0, le=256)
-    worker_threads: int = Field(8, ge=1, le=256)
-    worker_memory_mb: int | None = Field(None, ge=16)
-    lm_cache: ByteSize | None = Field(None, ge=0)
-    lm_cache_timeout_s: float = Field(0.5, gt=0)
-    models: dict[str, Any] = {}
-    models_file: Path | None = None
-    model_urls: Annotated[dict[str, str | tuple[str, ...]], NoDecode] = {}
-    providers: Annotated[tuple[str, ...], NoDecode] = ()
-    limits: dict[str, Any] = {}
-    discover_models: bool = False
-    controllers: dict[str, Any] = {}
-    model_key_file: Path | None = None
-    model_origins: Annotated[tuple[str, ...], NoDecode] = ()
-    variables_url: str | None = None
-    data_dir: Path | None = None
-    key_file: Path | None = None
-    certificate_file: Path | None = None
-    insecure: int = Field(0, ge=0, le=2)
-    voters: int = Field(5, ge=1, le=15)
-    voter: Literal["auto", "always", "never"] = "auto"
-    bootstrap_expect: int | None = Field(None, ge=1, le=99)
-    join_timeout_s: float = Field(30.0, gt=0)
-    drain_timeout_s: float = Field(120.0, ge=0)
-    leave_timeout_s: float = Field(5.0, ge=0)
-    call_timeout_s: float = Field(30.0, gt=0)
-    task_timeout_s: float = Field(120.0, gt=0)
-    gossip_profile: Literal["lan", "wan", "local"] = "lan"
-    gossip_transport: Literal["udp", "tcp"] = "udp"
-    direct_links: bool = False
-    outbound_only: bool = False
-    http: bool = True
-    http_bind: str = Field("127.0.0.1", min_length=1)
-    http_read: Literal["open", "token"] = "open"
-    http_hosts: Annotated[tuple[str, ...], NoDecode] = ()
-    tls_cert_file: Path | None = None
-    tls_key_file: Path | None = None
-    token_file: Path | None = None
-    page_edits: bool = False
-    spans: bool = True
-    otlp: str | None = None
-    log_level: Literal["debug", "info", "warning", "error"] = "info"
-    ready_file: Path | None = None
+    name: Annotated[str | None, Flag("NAME"), Unset("the host's name and an id")] = Field(
+        None, min_length=1, max_length=64, description="The node's unique name."
+    )
+    seeds: Annotated[tuple[str, ...], Flag("HOST:PORT", "--seed")] = Field(
+        (),
+        description="Members to join through. Without any, the node founds a mesh or resumes from its data directory.",
+    )
+    bind: Annotated[str, Flag("ADDR")] = Field(
+        "127.0.0.1", min_length=1, description="The address to listen on; 0.0.0.0 or :: for all interfaces."
+    )
+    port: Annotated[int, Flag("N")] = Field(
+        BASE_PORT,
+        ge=0,
+        le=65530,
+        description="The base port. Gossip uses it, the channels the next four, and HTTP the fifth; 0 picks free "
+        "ports.",
+    )
+    advertise: Annotated[str | None, Flag("HOST[:PORT]"), Unset("detected")] = Field(
+        None, description="The address at which peers reach this node, if it is not the bind address."
+    )
+    role: Annotated[Literal["node", "client"], Flag()] = Field(
+        "node", description="A client runs no work. It votes only in a mesh that it founded, until nodes join."
+    )
+    tags: Annotated[dict[str, str], Flag("K=V", "--tag")] = Field(
+        {}, description="Capabilities that tasks can require."
+    )
+    app: Annotated[str | None, Flag("MODULE:ATTR")] = Field(
+        None, description="The app to run, from the current directory or installed."
+    )
+    accept_apps: Annotated[Path | None, Flag("DIR"), Unset("both are rejected")] = Field(
+        None,
+        description="Run jobs and pushed apps, and store them in this directory. Anyone with the mesh key can then "
+        "run code here.",
+    )
+    job_slots: Annotated[int, Flag("N")] = Field(
+        4, ge=1, le=256, description="How many jobs may run here concurrently."
+    )
+    job_disk: ByteSize = Field(ByteSize(20 << 30), ge=1 << 20, description="The most that one job may write.")
+    workers: Annotated[int, Flag("N")] = Field(1, ge=0, le=256, description="How many worker processes to run.")
+    worker_threads: Annotated[int, Flag("N")] = Field(8, ge=1, le=256, description="Concurrent tasks per worker.")
+    worker_memory_mb: Annotated[int | None, Unset("no limit")] = Field(
+        None, ge=16, description="A worker above this limit is killed, and its tasks are retried."
+    )
+    lm_cache: Annotated[ByteSize | None, Flag("SIZE"), Unset("64MiB on a node with programs, for DSPy only")] = Field(
+        None, ge=0, description="This node's part of the shared response cache, such as 1GiB; 0 switches it off."
+    )
+    lm_cache_timeout_s: float = Field(
+        0.5, gt=0, description="Seconds to wait for the shared cache before calling the model."
+    )
+    models: dict[str, Any] = Field({}, description="The models that this node offers, as [models.NAME] sections.")
+    models_file: Annotated[Path | None, Flag("FILE", "--models")] = Field(
+        None, description="A TOML file with [models.NAME] sections to offer. `meshnode models reload` reads it again."
+    )
+    model_urls: Annotated[dict[str, str | tuple[str, ...]], Flag("NAME=URL", "--model")] = Field(
+        {}, description="Offer a model from an OpenAI-compatible server. A name may have several servers."
+    )
+    providers: Annotated[tuple[str, ...], Flag("VENDOR", "--provider")] = Field(
+        (),
+        description="Offer all of a vendor's models, with the key in its usual variable: openai, anthropic and others.",
+    )
+    limits: dict[str, Any] = Field(
+        {}, description="Rate limits and budgets for users and programs, such as [limits.user.NAME] sections."
+    )
+    discover_models: Annotated[bool, Flag()] = Field(
+        False, description="Offer the models of local vLLM, llama.cpp and Ollama servers on their default ports."
+    )
+    controllers: Annotated[dict[str, Any], Unset("all advise")] = Field(
+        {}, description="The modes and bounds of the controllers, as [controllers.NAME] sections."
+    )
+    model_key_file: Annotated[Path | None, Flag("FILE"), Unset("a per-user key")] = Field(
+        None, description="A file with the gateway's shared API key, or the word off. Changes apply without a restart."
+    )
+    model_origins: Annotated[tuple[str, ...], Flag("URL", "--model-origin")] = Field(
+        (), description="Browser origins that may call the gateway, such as http://localhost:3000."
+    )
+    variables_url: Annotated[str | None, Flag("URL", "--variables"), Unset("the mesh itself")] = Field(
+        None, description="The state backend for variables and sessions, the same on every node: redis://HOST:6379/0."
+    )
+    data_dir: Annotated[Path | None, Flag("DIR")] = Field(
+        None, description="The directory for identity and state. Without it, each start is a new node."
+    )
+    key_file: Annotated[Path | None, Flag("FILE", "--mesh-key")] = Field(
+        None, description="The mesh's key, made by `meshnode keygen`. Without it, only a loopback address may be bound."
+    )
+    certificate_file: Annotated[
+        Path | None, Flag("FILE", "--certificate"), Unset("identity.cert in the data directory")
+    ] = Field(None, description="The node's certificate, made by `meshnode ca sign`, if the mesh requires one.")
+    insecure: Annotated[int, Flag()] = Field(
+        0,
+        ge=0,
+        le=2,
+        description="Disable encryption, even with a key. A non-loopback address needs level 2: pass the flag twice.",
+    )
+    voters: int = Field(5, ge=1, le=15, description="How many nodes vote on shared state; it must be odd.")
+    voter: Annotated[Literal["auto", "always", "never"], Flag()] = Field(
+        "auto",
+        description="Whether this node votes on shared state; with auto it does unless the mesh has a steadier host.",
+    )
+    bootstrap_expect: Annotated[int | None, Flag("N"), Unset("the first seed founds the mesh")] = Field(
+        None, ge=1, le=99, description="Bootstrap a new mesh of this many nodes, each with the others as seeds."
+    )
+    join_timeout_s: Annotated[float, Flag("S", "--join-timeout")] = Field(
+        30.0, gt=0, description="Seconds to keep trying the seeds."
+    )
+    drain_timeout_s: float = Field(120.0, ge=0, description="Seconds for running work to finish after SIGTERM.")
+    leave_timeout_s: float = Field(5.0, ge=0, description="Seconds allowed for leaving the mesh.")
+    call_timeout_s: float = Field(30.0, gt=0, description="The timeout of a handler call, in seconds.")
+    task_timeout_s: float = Field(120.0, gt=0, description="The timeout of one program run, in seconds.")
+    gossip_profile: Annotated[Literal["lan", "wan", "local"], Flag()] = Field(
+        "lan",
+        description="Gossip timing, the same on every node: wan has longer timeouts, and local is for one machine.",
+    )
+    gossip_transport: Annotated[Literal["udp", "tcp"], Flag()] = Field(
+        "udp", description="Use tcp on every node if the network blocks UDP."
+    )
+    direct_links: Annotated[bool, Flag()] = Field(
+        False,
+        description="Lower the latency of small calls and writes with direct TCP links to peers that also enable them.",
+    )
+    outbound_only: Annotated[bool, Flag(), Unset("detected at join")] = Field(
+        False, description="Accept no connections, and use one TCP port of a member as a relay."
+    )
+    http: bool = Field(True, description="Serve the dashboard, health checks, metrics and the model gateway.")
+    http_bind: Annotated[str, Flag("ADDR")] = Field(
+        "127.0.0.1", min_length=1, description="The HTTP listen address. Beyond loopback, also make reads need a token."
+    )
+    http_read: Annotated[Literal["open", "token"], Flag()] = Field(
+        "open", description="With token, reads over HTTP need the node token or a personal key with read access."
+    )
+    http_hosts: Annotated[tuple[str, ...], Flag("NAME", "--http-host")] = Field(
+        (), description="Further host names that requests without a credential may use, such as a browser's."
+    )
+    tls_cert_file: Annotated[Path | None, Flag("FILE", "--tls-cert")] = Field(
+        None, description="Serve only HTTPS, with this PEM certificate chain."
+    )
+    tls_key_file: Annotated[Path | None, Flag("FILE", "--tls-key")] = Field(
+        None, description="The private key of the TLS certificate."
+    )
+    token_file: Annotated[Path | None, Flag("FILE"), Unset("a new token at each start")] = Field(
+        None, description="A file with the token for changes over HTTP."
+    )
+    page_edits: Annotated[bool, Flag()] = Field(
+        False, description="Let the dashboard change variables, with the token."
+    )
+    spans: bool = Field(
+        True,
+        description="Record a span of each operation for `meshnode tap` and OpenTelemetry; they are sampled under "
+        "load.",
+    )
+    otlp: Annotated[str | None, Flag("URL")] = Field(
+        None, description="Send spans to this OpenTelemetry collector; requires the otel extra."
+    )
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], Flag()] = Field(
+        "info", description="The lowest level that is logged."
+    )
+    ready_file: Annotated[Path | None, Flag("FILE")] = Field(
+        None, description="Write this JSON file when the node is ready."
+    )
 
     _sources: dict[str, str] = PrivateAttr(default_factory=dict)
 
@@ -178,10 +243,11 @@ class Config(BaseSettings):
     @field_validator("*", mode="before")
     @classmethod
     def _check_kind(cls, value: Any, info: ValidationInfo) -> Any:
+        name = info.field_name or ""
         # pydantic coerces true to 1, but `port = true` must be rejected.
-        if isinstance(value, bool) and info.field_name not in _SWITCHES:
+        if isinstance(value, bool) and cls.model_fields[name].annotation is not bool and name != "insecure":
             raise ValueError("this setting does not take true or false")
-        return normalize_setting(info.field_name or "", value)
+        return normalize_setting(name, value)
 
     @field_validator("seeds", "providers", "model_origins", "http_hosts", mode="before")
     @classmethod

@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from meshnode.core.config.flags import flag_name
 from meshnode.core.config.models import resolve_paths
 from meshnode.core.config.parsing import unquoted
 from meshnode.core.text.suggestions import closest_match
 from meshnode.core.text.text_files import path_of, read_text
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
+
+if TYPE_CHECKING:
+    from pydantic.fields import FieldInfo
 
 PREFIX = "MESHNODE_"
 CONFIG_FILE = "MESHNODE_CONFIG_FILE"
@@ -29,22 +33,6 @@ NON_SETTING_VARIABLES = frozenset(
 )
 #: Container variables (docker/README.md), which may also be set in a node's environment.
 _CONTAINER_VARIABLES = frozenset(f"{PREFIX}{name}" for name in ("APP_DIR", "APP_MOUNT", "IMAGE", "KEY", "PAGE_PORT"))
-#: The flag name of each setting whose flag is named differently.
-FLAGS = {
-    "join_timeout_s": "join-timeout",
-    "seeds": "seed",
-    "tags": "tag",
-    "key_file": "mesh-key",
-    "certificate_file": "certificate",
-    "models_file": "models",
-    "variables_url": "variables",
-    "model_urls": "model",
-    "providers": "provider",
-    "model_origins": "model-origin",
-    "http_hosts": "http-host",
-    "tls_cert_file": "tls-cert",
-    "tls_key_file": "tls-key",
-}
 TESTS_PREFIX = "MESHNODE_TEST_"
 SYSTEM_FILE = Path("/etc/meshnode/meshnode.toml")
 
@@ -67,7 +55,7 @@ def find_file(given: Path | None) -> Path | None:
     return next((path for path in (Path(home, "meshnode", "meshnode.toml"), SYSTEM_FILE) if path.is_file()), None)
 
 
-def read_file(path: Path, known: Iterable[str]) -> dict[str, SourcedValue]:
+def read_file(path: Path, known: Mapping[str, FieldInfo]) -> dict[str, SourcedValue]:
     """Read the settings in a TOML file. Raises ConfigError naming the file and, if known, the line."""
     text, values = read_toml(path)
     if isinstance(models := values.get("models"), dict):
@@ -85,7 +73,7 @@ def read_file(path: Path, known: Iterable[str]) -> dict[str, SourcedValue]:
     return given
 
 
-def read_environment(known: Iterable[str]) -> dict[str, SourcedValue]:
+def read_environment(known: Mapping[str, FieldInfo]) -> dict[str, SourcedValue]:
     """Read the settings in the environment, ignoring empty variables. Raises ConfigError naming the variable."""
     given = {}
     for variable, written in sorted(os.environ.items()):
@@ -108,15 +96,16 @@ def read_environment(known: Iterable[str]) -> dict[str, SourcedValue]:
     return given
 
 
-def unknown_setting_message(name: str, known: Iterable[str]) -> str:
-    """Return the error message for an unknown setting."""
-    return f"there is no setting {name!r}; did you mean {_nearest(name, known)!r}?"
+def unknown_setting_message(name: str, known: Mapping[str, FieldInfo]) -> str:
+    """Return the error message for an unknown setting, whose name may be that of a flag."""
+    by_flag = {flag_name(setting, field)[2:].replace("-", "_"): setting for setting, field in known.items()}
+    nearest = _nearest(name, [*by_flag, *known])
+    return f"there is no setting {name!r}; did you mean {nearest if nearest in known else by_flag[nearest]!r}?"
 
 
 def _nearest(name: str, known: Iterable[str]) -> str:
-    """Return the closest known name, also matching flag names and ignoring case."""
-    by_flag = {flag.replace("-", "_"): setting for setting, flag in FLAGS.items() if setting in known}
-    candidates = {**by_flag, **{one.lower(): one for one in known}}
+    """Return the closest known name, ignoring case."""
+    candidates = {one.lower(): one for one in known}
     found = closest_match(name.replace("-", "_").lower(), candidates, cutoff=0.0)
     assert found is not None  # any name passes a cutoff of 0
     return candidates[found]
