@@ -42,27 +42,29 @@ if not hasattr(channels, "__meshnode__"):
         "Django Channels does; install meshnode in a virtual environment of its own"
     )
 
+# Not lazy: it registers the error classes that `meshnode.recovery` looks up by name.
+from meshnode.errors import (
+    AppError,
+    BudgetUsedUp,
+    Closed,
+    ConfigError,
+    InvalidInput,
+    JoinError,
+    MeshError,
+    MeshTimeout,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    RemoteError,
+    TooLarge,
+    UnknownMethod,
+    Unreachable,
+    WorkerCrashed,
+)
+
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.core.user_types import StandIn, register
-    from meshnode.errors import (
-        AppError,
-        BudgetUsedUp,
-        Closed,
-        ConfigError,
-        InvalidInput,
-        JoinError,
-        MeshError,
-        MeshTimeout,
-        NoLeader,
-        OutcomeUnknown,
-        Overloaded,
-        RemoteError,
-        TooLarge,
-        UnknownMethod,
-        Unreachable,
-        WorkerCrashed,
-    )
     from meshnode.evaluation.datasets import read_examples
     from meshnode.evaluation.options import EvaluateOptions
     from meshnode.mesh import Member, MemberChange, Mesh
@@ -151,7 +153,7 @@ def __getattr__(name: str) -> Any:
         raise ImportError(problem)
     if name in _MODULES or name in MOVED:
         return import_module(f"{__name__}.{name}")
-    module = _DEFINED_IN.get(name) or ("meshnode.errors" if name in __all__ else None)
+    module = _DEFINED_IN.get(name)
     if module is None:
         raise AttributeError(f"module 'meshnode' has no attribute {name!r}")
     value = globals()[name] = getattr(import_module(module), name)

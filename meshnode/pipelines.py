@@ -39,6 +39,8 @@ class StepFailed(MeshError):
     """A step raised an exception, available as `__cause__`. `result` holds the completed steps."""
 
     code = "step_failed"
+    http_status = 502
+    advice = "See `__cause__` for the reason, and `result` for the steps that were done."
 
     def __init__(self, message: str, result: PipelineResult) -> None:
         super().__init__(message)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
-from meshnode.errors import AppError, Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
+from meshnode.errors import AppError, Closed, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.node.code_pools import Workers
@@ -33,7 +33,6 @@ from meshnode.workers.deploy.build_check import check_builds
 from meshnode.workers.deploy.initial_app import PendingApp
 from meshnode.workers.deploy.receiver import AppReceiver, open_app_store
 from meshnode.workers.deploy.reload import Reload, Reloaded
-from meshnode.workers.jobs import NoWorker
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import Task

@@ -10,14 +10,10 @@ from dataclasses import dataclass
 
 import msgspec
 
-from meshnode.errors import MeshError, MeshTimeout, WorkerCrashed
+from meshnode.errors import MeshError, MeshTimeout
 from meshnode.programs.tasks.model_requests import TaskRequests, caused_by
 from meshnode.programs.tasks.result import OWN_TIMEOUT, TaskError, TaskReply
 from meshnode.workers.protocol import Run, RunTool, Task
-
-
-class NoWorker(WorkerCrashed):
-    """All workers of this node keep crashing, regardless of the task."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):

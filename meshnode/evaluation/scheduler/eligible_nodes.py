@@ -14,10 +14,10 @@ from meshnode.errors import (
 from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.evaluation.scheduler.plan import Failure
 from meshnode.mesh import Member
-from meshnode.recovery import Category, RetryCondition, category_of_name
+from meshnode.recovery import Category, Retry, category_of_name
 
 #: Initial backoff by retry hint. 0 means retry only on another node.
-PAUSES_S = {RetryCondition.ELSEWHERE: 0.0, RetryCondition.LATER: 0.5, RetryCondition.AT_ONCE: 0.02}
+PAUSES_S = {Retry.ELSEWHERE: 0.0, Retry.LATER: 0.5, Retry.IMMEDIATELY: 0.02}
 
 
 #: Failure by error category. Any other category means that the call ran and broke.
@@ -101,4 +101,4 @@ def pause_s(reply: TaskReply) -> float | None:
     """Return the backoff for a retryable program error, or None if the reply is final."""
     if reply.error is None or reply.prediction:  # if there is a prediction, the error came from the metric
         return None
-    return PAUSES_S.get(category_of_name(reply.error.type).helps)
+    return PAUSES_S.get(category_of_name(reply.error.type).retry)

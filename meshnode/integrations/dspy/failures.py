@@ -24,7 +24,7 @@ from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors, submodules
-from meshnode.recovery import RetryCondition, category_of
+from meshnode.recovery import Retry, category_of
 
 _CHARACTERS = 20_000
 _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
@@ -32,7 +32,7 @@ _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
 
 def is_host_specific(error: BaseException) -> bool:
     """Return whether another host might succeed, as after a missing API key or a rate limit."""
-    lacking = isinstance(error, dspy.LMError) and category_of(error).helps is not RetryCondition.NEVER
+    lacking = isinstance(error, dspy.LMError) and category_of(error).retry is not Retry.NEVER
     return lacking or "No LM is loaded" in str(error)
 
 

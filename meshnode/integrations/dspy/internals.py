@@ -18,7 +18,7 @@ import dspy
 import structlog
 
 import meshnode
-from meshnode.errors import AppError
+from meshnode.errors import Missing
 from meshnode.integrations.dspy_hooks import EXECUTION
 
 log = structlog.get_logger("meshnode.dspy")
@@ -58,10 +58,6 @@ FEATURES = (SHARED_CACHE, USAGE, AHEAD, ONE_EXAMPLE)
 CALLBACKS = Feature("callbacks on remote programs", ("dspy.utils.callback:ACTIVE_CALL_ID", "dspy._vendor.lm15:serde"))
 METERING = Feature("metering of ordinary models", (f"{EXECUTION}:_attempt", f"{EXECUTION}:_aattempt"))
 GEPA_ADAPTER = Feature("mesh.GEPA", ("dspy.teleprompt.gepa.gepa_utils:DspyAdapter",))
-
-
-class Missing(AppError):
-    """The installed DSPy lacks a private API that one feature needs."""
 
 
 def use(feature: Feature) -> list[Any]:

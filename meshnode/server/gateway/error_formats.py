@@ -54,6 +54,7 @@ class Refused(RemoteError):
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message, code=code)
+        self.category = recovery.Category.REQUEST
 
 
 def status_of(error: MeshError) -> int:

@@ -19,8 +19,7 @@ The public API is `open_or_repair`, `open_raft_store`, `RaftStore`, `DirectoryLo
 `inspection` (a readable log dump), `disaster_recovery` (after losing the quorum or the only voter's log) and `epochs`.
 """
 
-from meshnode.state.wal.directory_lock import DirectoryLock
-from meshnode.state.wal.errors import (
+from meshnode.errors import (
     DirectoryInUse,
     DirectoryUnusable,
     ForeignDirectory,
@@ -30,6 +29,7 @@ from meshnode.state.wal.errors import (
     StorageFull,
     WriteFailed,
 )
+from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.raft_store import RaftStore, open_raft_store
 from meshnode.state.wal.repair import open_or_repair
 

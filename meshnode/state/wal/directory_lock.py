@@ -6,7 +6,8 @@ import fcntl
 import os
 from pathlib import Path
 
-from meshnode.state.wal.errors import DirectoryInUse, unusable
+from meshnode.errors import DirectoryInUse
+from meshnode.state.wal.errors import unusable
 
 _LOCK_NAME = "lock"
 

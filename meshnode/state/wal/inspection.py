@@ -13,8 +13,9 @@ import msgspec
 from consensus.machines import composite
 from consensus.raft import client_sessions as clients
 from consensus.raft import messages
+from meshnode.errors import DirectoryUnusable
 from meshnode.state.wal.disk import Disk, OsDisk
-from meshnode.state.wal.errors import DirectoryUnusable, unusable
+from meshnode.state.wal.errors import unusable
 from meshnode.state.wal.format import Batch, Damage, Entry, SegmentHeader, Torn
 from meshnode.state.wal.recovery import frames, segment_numbers, segment_path
 

@@ -37,10 +37,10 @@ from typing import Any
 import structlog
 
 from channels.thread_priority import set_time_slice
-from meshnode.errors import Closed
+from meshnode.errors import Closed, StorageError
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import Disk, OsDisk
-from meshnode.state.wal.errors import StorageError, failed, unusable
+from meshnode.state.wal.errors import failed, unusable
 from meshnode.state.wal.format import Batch, Entry, HardState
 from meshnode.state.wal.recovery import RecoveredLog, missing, recover
 from meshnode.state.wal.segments import LogFiles

@@ -28,9 +28,9 @@ from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.lineage import Lineage
 from consensus.raft.messages import Entry, HardState, Snapshot
 from consensus.raft.state import Stored
+from meshnode.errors import SnapshotDamaged
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import Disk
-from meshnode.state.wal.errors import SnapshotDamaged
 from meshnode.state.wal.log import WriteAheadLog, open_log
 from meshnode.state.wal.recovery import RecoveredLog, TornTail
 from meshnode.state.wal.snapshots import Description, Snapshots

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import msgspec
 
+from meshnode.errors import DirectoryUnusable, ForeignDirectory, LogDamaged
 from meshnode.state.wal.disk import Disk
-from meshnode.state.wal.errors import DirectoryUnusable, ForeignDirectory, LogDamaged, unusable
+from meshnode.state.wal.errors import unusable
 from meshnode.state.wal.format import (
     FORMAT_VERSION,
     KIND_BATCH,

@@ -20,10 +20,11 @@ from consensus.raft.configuration import Configuration
 from consensus.raft.messages import CONFIGURATION, Entry, HardState, configuration_of
 from consensus.raft.state import Stored
 from meshnode.core.host.atomic_files import sync_file
+from meshnode.errors import LogDamaged
 from meshnode.state.wal import format as frames
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import OsDisk
-from meshnode.state.wal.errors import LogDamaged, unusable
+from meshnode.state.wal.errors import unusable
 from meshnode.state.wal.format import Batch
 from meshnode.state.wal.log import SEGMENT_BYTES
 from meshnode.state.wal.raft_store import (

@@ -24,8 +24,9 @@ from typing import TypeVar
 import msgspec
 import structlog
 
+from meshnode.errors import SnapshotDamaged
 from meshnode.state.wal.disk import Disk, File, OsDisk
-from meshnode.state.wal.errors import SnapshotDamaged, failed, unusable
+from meshnode.state.wal.errors import failed, unusable
 from meshnode.state.wal.format import (
     FORMAT_VERSION,
     KIND_CHUNK,

@@ -44,7 +44,7 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Member, Mesh
 from meshnode.programs.roles import COORDINATOR, MONITOR, Group, Role
 from meshnode.programs.tasks.result import Observed
-from meshnode.recovery import Category, RetryCondition
+from meshnode.recovery import Category, Retry
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.messages import CallRole, RoleReply, RunRole
 from meshnode.workers.ecosystems.placement import RolePlacement
@@ -264,9 +264,9 @@ class EcosystemCalls:
                 run = replace(message, timeout_s=limit_s)
                 reply = await self._mesh.request(node, run, timeout_s=limit_s + ROUND_TRIP_S)
             except MeshError as error:
-                if isinstance(error, MeshTimeout) or error.helps not in (
-                    RetryCondition.ELSEWHERE,
-                    RetryCondition.LATER,
+                if isinstance(error, MeshTimeout) or error.retry not in (
+                    Retry.ELSEWHERE,
+                    Retry.LATER,
                 ):
                     placement.ended(node, loop.time() - now)
                     raise

@@ -17,7 +17,7 @@ import structlog
 from msgspec.structs import replace
 
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import InvalidInput, MeshError, UnknownMethod, Unreachable
+from meshnode.errors import InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.programs.roles import Group, Role, leaves
 from meshnode.programs.tasks.observation import applying_cache_option
@@ -33,7 +33,6 @@ from meshnode.workers.ecosystems.supervisor import (
     Started,
     Stop,
 )
-from meshnode.workers.jobs import NoWorker
 from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:

@@ -35,7 +35,10 @@ async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLin
         "meshnode._moved",
         "meshnode.core",
         "meshnode.core.import_hooks",
+        "meshnode.errors",
+        "meshnode.recovery",
         "channels",
+        "channels.text",
     }
     assert loaded & (HEAVY | EXTRA_MODULES) == set()
 

@@ -7,12 +7,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from meshnode.errors import AppError, MeshError, MeshTimeout, to_fault
+from meshnode.errors import AppError, MeshError, MeshTimeout, NoWorker, to_fault
 from meshnode.programs.app import App
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers import supervisor
 from meshnode.workers.hosts import Exited, Received
-from meshnode.workers.jobs import NoWorker
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.process_stats import WorkerProcessStats
 from meshnode.workers.protocol import Done, Failed, FromWorker, Ready, Run, Stop, Stuck, TimedOut, ToWorker

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import meshnode
-from meshnode.integrations.dspy.internals import FEATURES, SHARED_CACHE, Feature, Missing, use
+from meshnode.errors import Missing
+from meshnode.integrations.dspy.internals import FEATURES, SHARED_CACHE, Feature, use
 
 # Runs in a subprocess, because it deletes DSPy's private names and reimports meshnode.
 NEXT_RELEASE = """

@@ -15,7 +15,7 @@ from consensus.machines.variables import Set
 from consensus.raft import messages
 from consensus.raft.client_sessions import Close, Open, Run, Runs, encode
 from consensus.raft.configuration import Configuration
-from meshnode.state.wal.errors import DirectoryUnusable
+from meshnode.errors import DirectoryUnusable
 from meshnode.state.wal.inspection import LogDumpLine, describe, inspect
 from meshnode.state.wal.log import open_log
 from tests.support.commands import COMMANDS, ROOT

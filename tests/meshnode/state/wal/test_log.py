@@ -8,14 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.errors import Closed
+from meshnode.errors import Closed, DirectoryInUse, DirectoryUnusable, ForeignDirectory, LogDamaged
 from meshnode.state.wal.disk import OsDisk
-from meshnode.state.wal.errors import (
-    DirectoryInUse,
-    DirectoryUnusable,
-    ForeignDirectory,
-    LogDamaged,
-)
 from meshnode.state.wal.format import Entry, HardState
 from meshnode.state.wal.log import WriteAheadLog, open_log
 from meshnode.state.wal.recovery import RecoveredLog, segment_numbers

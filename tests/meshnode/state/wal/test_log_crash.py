@@ -19,8 +19,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from meshnode.errors import DirectoryUnusable, WriteFailed
 from meshnode.state.wal.disk import OsDisk
-from meshnode.state.wal.errors import DirectoryUnusable, WriteFailed
 from meshnode.state.wal.format import Entry, HardState
 from meshnode.state.wal.log import WriteAheadLog, open_log
 from meshnode.state.wal.recovery import RecoveredLog, recover

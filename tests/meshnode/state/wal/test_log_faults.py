@@ -20,8 +20,8 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from meshnode.errors import DirectoryUnusable, LogDamaged, StorageFull, WriteFailed
 from meshnode.state.wal.disk import Disk, OsDisk, OsFile
-from meshnode.state.wal.errors import DirectoryUnusable, LogDamaged, StorageFull, WriteFailed
 from meshnode.state.wal.format import Batch, Entry, HardState
 from meshnode.state.wal.log import WriteAheadLog, open_log
 from meshnode.state.wal.recovery import RecoveredLog, recover, segment_path
@@ -410,7 +410,7 @@ UNPRIVILEGED = """
 import os, sys
 from pathlib import Path
 from meshnode.state.wal.log import open_log
-from meshnode.state.wal.errors import DirectoryUnusable
+from meshnode.errors import DirectoryUnusable
 if os.getuid() == 0:  # permissions do not bind root; given up here, for nobody may be let in to run this Python
     os.setgroups([])
     os.setgid(65534)

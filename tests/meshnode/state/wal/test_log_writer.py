@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from meshnode.errors import StorageError
 from meshnode.state.wal.disk import OsDisk
-from meshnode.state.wal.errors import StorageError
 from meshnode.state.wal.log import open_log
 from tests.support.waiting import until
 

@@ -19,8 +19,8 @@ from consensus.raft.messages import Entry, HardState, Snapshot
 from consensus.raft.node import Raft
 from consensus.raft.settings import Settings
 from consensus.raft.state import founding
+from meshnode.errors import DirectoryInUse, StorageFull
 from meshnode.state.wal.disk import OsDisk, OsFile
-from meshnode.state.wal.errors import DirectoryInUse, StorageFull
 from meshnode.state.wal.raft_store import RaftStore, open_raft_store
 from meshnode.state.wal.snapshots import Snapshots
 

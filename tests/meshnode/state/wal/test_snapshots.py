@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from meshnode.errors import DirectoryUnusable, ForeignDirectory, SnapshotDamaged, StorageFull, WriteFailed
 from meshnode.state.wal.disk import OsDisk
-from meshnode.state.wal.errors import DirectoryUnusable, ForeignDirectory, SnapshotDamaged, StorageFull, WriteFailed
 from meshnode.state.wal.snapshots import PIECE_BYTES, Description, Snapshot, Snapshots
 from tests.meshnode.state.wal.simulated_disk import PowerLoss, SimulatedDisk
 
