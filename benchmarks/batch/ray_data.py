@@ -10,16 +10,15 @@ Each part runs in its own Linux network and PID namespaces, so Ray can reach onl
 """
 
 import argparse
-import os
 import subprocess
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 from benchmarks.batch import job
+from benchmarks.ray_sandbox import run_isolated
 
 MODULE = [sys.executable, "-m", "benchmarks.batch.ray_data"]
 TASKS, THREADS, LATENCY_S = 3, 8, 0.2
@@ -89,16 +88,8 @@ def main():
     elif options.directory is not None:
         measure(options.parts[0], options.directory, options.rows)
     else:
-        isolated = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]
         for part in options.parts:
-            with tempfile.TemporaryDirectory(prefix="ray") as directory:
-                environment = {"PATH": os.environ["PATH"], "PYTHONPATH": os.getcwd(), "RAY_USAGE_STATS_ENABLED": "0"}
-                environment |= {"HOME": directory, "RAY_TMPDIR": directory}
-                environment["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # use loopback instead of detecting an address
-                # Without this file, Ray queries cloud metadata services even with usage statistics off.
-                Path(directory, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
-                command = [*isolated, *MODULE, part, f"--rows={options.rows}", f"--in={directory}"]
-                subprocess.run(command, env=environment, check=True)
+            run_isolated("benchmarks.batch.ray_data", part, f"--rows={options.rows}")
 
 
 if __name__ == "__main__":

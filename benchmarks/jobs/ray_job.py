@@ -11,16 +11,15 @@ It runs in its own Linux network and PID namespaces, so Ray can reach only loopb
 """
 
 import argparse
-import os
 import subprocess
 import sys
-import tempfile
 import time
 from contextlib import suppress
 from pathlib import Path
 
 from benchmarks.jobs.model import billed
 from benchmarks.measure import process
+from benchmarks.ray_sandbox import run_isolated
 
 ADDRESS = "127.0.0.1"
 CLI = Path(sys.executable).with_name("ray")
@@ -90,16 +89,7 @@ def main():
     if options.directory is not None:
         measure(options.directory, options.metric_calls)
         return
-    with tempfile.TemporaryDirectory(prefix="ray") as directory:
-        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": os.getcwd(), "RAY_USAGE_STATS_ENABLED": "0"}
-        environment |= {"HOME": directory, "RAY_TMPDIR": directory}
-        environment["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # use loopback instead of detecting an address
-        # Without this file, Ray queries cloud metadata services even with usage statistics off.
-        Path(directory, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
-        isolated = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]
-        arguments = [f"--metric-calls={options.metric_calls}", f"--in={directory}"]
-        command = [*isolated, sys.executable, "-m", "benchmarks.jobs.ray_job", *arguments]
-        subprocess.run(command, env=environment, check=True)
+    run_isolated("benchmarks.jobs.ray_job", f"--metric-calls={options.metric_calls}")
 
 
 if __name__ == "__main__":
