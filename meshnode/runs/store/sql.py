@@ -42,6 +42,8 @@ RETRY_S = 30.0  # how long to retry after a lost connection; covers a server res
 T = TypeVar("T")
 
 MAX_IN_VALUES = 500  # values per IN list; SQLite before 2020 allows at most 999
+INSERT_ROWS = 160  # rows of six values per statement, under the same limit
+INSERT_BYTES = 4 << 20  # per statement, since the driver copies them
 SIZE_BATCH = 100  # runs per transaction, which blocks writers
 _LOCK = 0x6D657368  # "mesh": the PostgreSQL advisory lock held during migrations
 
@@ -84,6 +86,11 @@ _finished = sa.Table(
     sa.Column("score", sa.Double, nullable=False),
     sa.Column("failed", sa.Boolean, nullable=False),
     sa.Column("outcome", sa.LargeBinary, nullable=False),
+)
+_UPSERT_FINISHED = (
+    'INSERT INTO meshnode_finished (run_id, "index", digest, score, failed, outcome) VALUES {} '
+    'ON CONFLICT (run_id, "index") DO UPDATE SET '
+    "digest = excluded.digest, score = excluded.score, failed = excluded.failed, outcome = excluded.outcome"
 )
 # Tables of detached runs, which `sql_copies` creates. No foreign keys, so that older releases can still delete a run.
 _fences = sa.Table(
@@ -188,7 +195,8 @@ class SqlRuns(Runs):
         """Store or replace the checkpoint for a step."""
         insert = self._upsert(_checkpoints)
         replace = insert.on_conflict_do_update(index_elements=["run_id", "step"], set_={"state": insert.excluded.state})
-        self._insert(run_id, replace, [{"run_id": run_id, "step": step, "state": state}])
+        row = {"run_id": run_id, "step": step, "state": state}
+        self._write(run_id, lambda connection: connection.execute(replace, row))
 
     def load_checkpoint(self, run_id: str) -> Checkpoint | None:
         """Return the latest checkpoint, or None."""
@@ -198,13 +206,8 @@ class SqlRuns(Runs):
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
         """Journal finished examples in one transaction; see `Runs`."""
-        insert = self._upsert(_finished)
-        insert = insert.on_conflict_do_update(
-            index_elements=["run_id", "index"],
-            set_={name: insert.excluded[name] for name in ("digest", "score", "failed", "outcome")},
-            where=_finished.c.failed,
-        )
-        self._insert(run_id, insert, [{"run_id": run_id, **msgspec.structs.asdict(row)} for row in one_per_index(rows)])
+        if rows := one_per_index(rows):
+            self._write(run_id, lambda connection: _put_finished(connection, run_id, rows, replaces_all=False))
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Return the stored rows with an index above `after`, in order."""
@@ -280,11 +283,9 @@ class SqlRuns(Runs):
             self._is_open = False
             release_engine(self._engine)
 
-    def _insert(self, run_id: str, statement: Any, rows: list[dict[str, Any]]) -> None:
-        if not rows:
-            return
+    def _write(self, run_id: str, work: Callable[[Connection], object]) -> None:
         try:
-            self._run(lambda connection: connection.execute(statement, rows))
+            self._run(work)
         except IntegrityError:
             raise no_such_run(run_id, self.list_runs(limit=5)) from None
 
@@ -370,6 +371,25 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
         for statement in step:
             connection.execute(statement)
     connection.execute(_version.update().values(version=len(migrations)))
+
+
+def _put_finished(connection: Connection, run_id: str, rows: Sequence[Finished], *, replaces_all: bool) -> None:
+    """Insert rows with distinct indexes. An existing row is replaced if it failed, or with `replaces_all`.
+
+    Each statement holds many rows. With `executemany`, SQLAlchemy converts each row in Python, and sqlite3 hands the
+    GIL to the event loop's thread and back for each.
+    """
+    marks = "(?,?,?,?,?,?)" if connection.dialect.paramstyle == "qmark" else "(%s,%s,%s,%s,%s,%s)"
+    values: list[object] = []
+    size = 0
+    for count, row in enumerate(rows, 1):
+        values += run_id, row.index, row.digest, row.score, row.failed, row.outcome
+        size += len(row.outcome)
+        if count == len(rows) or not count % INSERT_ROWS or size >= INSERT_BYTES:
+            statement = _UPSERT_FINISHED.format(",".join([marks] * (len(values) // 6)))
+            condition = "" if replaces_all else " WHERE meshnode_finished.failed"
+            connection.exec_driver_sql(statement + condition, tuple(values))
+            values, size = [], 0
 
 
 def _delete(connection: Connection, run_id: str) -> None:

@@ -65,11 +65,10 @@ class SqlCopies(sql.SqlRuns):
                 raise StorageError(f"run {run_id} has a newer owner, or this copy of it was deleted")
             if (run := delta.run) is not None:
                 self._replace(connection, sql._runs, [sql._run_row(run)])
-            for table, items in (
-                (sql._parts, delta.parts),
-                (sql._finished, delta.rows),
-                (sql._checkpoints, delta.checkpoints),
-            ):
+            sql._put_finished(
+                connection, run_id, list({row.index: row for row in delta.rows}.values()), replaces_all=True
+            )
+            for table, items in ((sql._parts, delta.parts), (sql._checkpoints, delta.checkpoints)):
                 self._replace(connection, table, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in items])
             for point in delta.points:
                 connection.execute(sql._points.delete().filter_by(run_id=run_id, name=point.name, step=point.step))
