@@ -15,7 +15,7 @@ from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Cancel
 from channels.errors import Fault
 from channels.link_events import LinkEvents
-from channels.peers import Peer, Peers
+from channels.peers import MAX_SWEEP_GAP_S, Peer, Peers
 from channels.pending_requests import PendingRequests
 from channels.request_handling import RequestServer
 from channels.sending import ChannelSender
@@ -25,6 +25,8 @@ from channels.topics import Topics
 from channels.transport import ChannelName
 
 LATER_S = 1.0
+#: A sweep visits every pending call, so with thousands of them it runs less often: after this long for each.
+GAP_PER_CALL_S = 25e-6
 
 
 class TimeoutSweep:
@@ -56,6 +58,7 @@ class TimeoutSweep:
         alarm.ring = self._sweep
         self._loop = asyncio.get_running_loop()
         self._housekeeping: asyncio.TimerHandle | None = None
+        self._swept_at = 0.0
         peers.woken = self._schedule_housekeeping
 
     def stop(self) -> None:
@@ -73,6 +76,11 @@ class TimeoutSweep:
 
     def _sweep(self) -> None:
         now, delivery = time.monotonic(), self._sending.delivery
+        if now < self._swept_at + min(MAX_SWEEP_GAP_S / 2, GAP_PER_CALL_S * len(self._pending.calls)):
+            self._sending.unblock()
+            self._alarm.set()
+            return
+        self._swept_at = now
         for call_id, peer, was_cancelled in self._pending.abandoned(now):
             self._stop_waiting(call_id, peer, cancelled=was_cancelled)
         self._service.sweep(now)

@@ -9,11 +9,11 @@ Everything runs on the event loop.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Protocol, TypeAlias, cast
 
 import structlog
@@ -29,6 +29,7 @@ from meshnode.programs.tasks.model_requests import MAX_WAIT_S
 
 REPLY_GRACE_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
 QUERY_TIMEOUT_S = 5.0
+WATCHDOG_GAP_S = 0.1  # at least, between two scans of all calls
 
 #: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
 SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
@@ -98,15 +99,17 @@ async def _request_after_close(_node: str, _task: RunTask, _within_s: float) -> 
 class _Call:
     """An in-flight call. `sent_at` is loop time.
 
-    within_s: its timeout, which `watchdog` enforces. It starts again, as `is_delayed`, while its node delays tasks.
+    within_s: its timeout, which ends at `overdue_at`. It starts again, as `is_delayed`, while its node delays tasks.
+    sender: the asyncio task that awaits its reply.
     """
 
     send: Send
-    sent_at: float
+    task: RunTask
     within_s: float
-    reply: asyncio.Future[TaskReply]
+    sent_at: float = math.inf
+    overdue_at: float = math.inf
     is_delayed: bool = False
-    watchdog: asyncio.TimerHandle | asyncio.Task[None] | None = None
+    sender: asyncio.Task[None] | None = None
 
 
 class PlanExecutor:
@@ -138,6 +141,11 @@ class PlanExecutor:
         self._calls: dict[int, _Call] = {}
         self._effects: deque[Effect] = deque()
         self._performing = False
+        self._reporting: asyncio.Task[None] | None = None  # the sender whose outcome is being handled
+        self._next_call: _Call | None = None  # the call that it makes next
+        self._watchdog: asyncio.TimerHandle | None = None
+        self._watchdog_at = math.inf
+        self._checks: set[asyncio.Task[None]] = set()
         self.unable: dict[str, MeshError] = {}
         self.warnings: set[str] = set()  # from the workers' replies
 
@@ -155,11 +163,12 @@ class PlanExecutor:
 
     async def close(self) -> None:
         """Cancel in-flight calls and wait for them."""
-        replies = [call.reply for call in self._calls.values()]
+        tasks = [*self._checks, *(call.sender for call in self._calls.values() if call.sender is not None)]
         self._calls.clear()
-        for reply in replies:
-            reply.cancel()
-        await asyncio.gather(*replies, return_exceptions=True)
+        self._set_watchdog(math.inf)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         # Break the reference cycle, or the owner's rows would stay in memory until the next garbage collection.
         self._owner, self._request = cast("TaskOwner", _ClosedOwner), _request_after_close
 
@@ -167,11 +176,10 @@ class PlanExecutor:
         match effect:
             case Send():
                 self._send(effect)
-            case Cancel(call):
-                if (known := self._calls.pop(call, None)) is not None:  # missing if its completion led to `abort`
-                    known.reply.cancel()
-            case Count(_, index, node):
-                self._owner.count(index, node)
+            case Count():
+                self._owner.count(effect.index, effect.node)
+            case Cancel():
+                self._cancel(effect.call)
             case Fail():
                 self._owner.fail(effect)
             case Starved():
@@ -182,26 +190,55 @@ class PlanExecutor:
     def _send(self, send: Send) -> None:
         task = self._owner.task(send)
         # Allow twice the timeout, because the task may be queued behind another.
-        within_s = 2 * task.timeout_s + REPLY_GRACE_S
-        longest_s = within_s + MAX_WAIT_S
-        try:
-            request = (
-                self._request(send.node, task, longest_s) if self._pace is None else self._paced(send, task, longest_s)
-            )
-        except MeshError as error:
-            self.perform(self._plan.failed(send.call, classify(error, silent=False), error))
-            return
-        reply = asyncio.ensure_future(request)
-        self._calls[send.call] = call = _Call(send, self._loop.time(), within_s, reply)
-        reply.add_done_callback(partial(self._ended, call))
-        if self._pace is None:
-            self._watch(call)
+        self._calls[send.call] = call = _Call(send, task, 2 * task.timeout_s + REPLY_GRACE_S)
+        if self._reporting is not None and self._next_call is None:
+            call.sender, self._next_call = self._reporting, call
+        else:
+            call.sender = self._loop.create_task(self._run_calls(call))
 
-    def _watch(self, call: _Call) -> None:
-        def check() -> None:
-            call.watchdog = self._loop.create_task(self._check_overdue(call))
+    async def _run_calls(self, call: _Call | None) -> None:
+        """Make a call, and then the first one that its outcome leads to, which is cheaper than a task for each."""
+        while call is not None and call.send.call in self._calls:
+            result: TaskReply | BaseException
+            try:
+                if self._pace is not None:
+                    await self._pace()
+                call.sent_at = self._loop.time()
+                self._watch(call, call.sent_at)
+                result = await self._request(call.send.node, call.task, call.within_s + MAX_WAIT_S)
+            except (Exception, asyncio.CancelledError) as error:
+                result = error
+            if self._calls.pop(call.send.call, None) is None or self._owner.over:
+                return  # cancelled by us
+            self._reporting = None if isinstance(result, asyncio.CancelledError) else call.sender
+            try:
+                self.perform(self._outcome(call, result))
+            except Exception as unforeseen:  # nobody awaits this task
+                self._owner.abort(call.send.index, unforeseen)
+            finally:
+                call, self._next_call, self._reporting = self._next_call, None, None
 
-        call.watchdog = self._loop.call_later(call.within_s, check)
+    def _watch(self, call: _Call, now: float) -> None:
+        """Start a call's timeout. All calls share one timer."""
+        call.overdue_at = now + call.within_s
+        if call.overdue_at < self._watchdog_at:
+            self._set_watchdog(call.overdue_at)
+
+    def _set_watchdog(self, when: float) -> None:
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+        self._watchdog_at = when
+        self._watchdog = None if when == math.inf else self._loop.call_at(when, self._find_overdue)
+
+    def _find_overdue(self) -> None:
+        now = self._loop.time()
+        for call in self._calls.values():
+            if call.overdue_at <= now:
+                call.overdue_at = math.inf
+                self._checks.add(check := self._loop.create_task(self._check_overdue(call)))
+                check.add_done_callback(self._checks.discard)
+        earliest = min((call.overdue_at for call in self._calls.values()), default=math.inf)
+        self._set_watchdog(max(earliest, now + WATCHDOG_GAP_S))
 
     async def _check_overdue(self, call: _Call) -> None:
         """Give up on a call, unless its node has stopped the clocks of tasks or has tasks queued."""
@@ -211,42 +248,26 @@ class PlanExecutor:
             is_delayed = await self._mesh.request(call.send.node, query, timeout_s=QUERY_TIMEOUT_S)
         if is_delayed:
             call.is_delayed = True
-            self._watch(call)
-        elif not call.reply.done() and self._calls.pop(call.send.call, None) is not None:
-            call.reply.cancel()
+            self._watch(call, self._loop.time())
+        elif self._cancel(call.send.call):
             late = MeshTimeout(f"no answer within {call.within_s:g} s")
-            self._report(call, lambda: self._plan.failed(call.send.call, Failure.GONE, late))
+            try:
+                self.perform(self._plan.failed(call.send.call, Failure.GONE, late))
+            except Exception as unforeseen:  # nobody awaits this task
+                self._owner.abort(call.send.index, unforeseen)
 
-    async def _paced(self, send: Send, task: RunTask, within_s: float) -> TaskReply:
-        assert self._pace is not None
-        await self._pace()
-        self._calls[send.call].sent_at = self._loop.time()  # exclude the rate limiter's delay
-        self._watch(self._calls[send.call])
-        return await self._request(send.node, task, within_s)
+    def _cancel(self, number: int) -> bool:
+        """Cancel a call. Returns False if it has ended."""
+        if (call := self._calls.pop(number, None)) is not None and call.sender is not None:
+            call.sender.cancel()
+        return call is not None
 
-    def _ended(self, call: _Call, reply: asyncio.Future[TaskReply]) -> None:
-        number = call.send.call
-        if call.watchdog is not None:
-            call.watchdog.cancel()
-            call.watchdog = None  # it refers to the call
-        if not reply.cancelled():
-            reply.exception()  # mark it as retrieved
-        if self._calls.get(number) is not call or self._owner.over:
-            return  # cancelled by us
-        del self._calls[number]
-        self._report(call, lambda: self._outcome(call, reply))
-
-    def _report(self, call: _Call, outcome: Callable[[], list[Effect]]) -> None:
-        try:
-            self.perform(outcome())
-        except Exception as unforeseen:  # a callback's exception would be lost in the loop's handler
-            self._owner.abort(call.send.index, unforeseen)
-
-    def _outcome(self, call: _Call, reply: asyncio.Future[TaskReply]) -> list[Effect]:
+    def _outcome(self, call: _Call, response: TaskReply | BaseException) -> list[Effect]:
         """Report a call's result to the plan and return the effects."""
         send, seconds = call.send, self._loop.time() - call.sent_at
         try:
-            response = reply.result()
+            if isinstance(response, BaseException):
+                raise response
             host_failure = self._owner.judge(send, response)
         except asyncio.CancelledError:
             return self._failed(call, seconds, Unreachable("the call was cancelled in flight"))

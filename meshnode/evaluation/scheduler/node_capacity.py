@@ -87,15 +87,15 @@ class NodeCapacity:
 
     def open(self, now: int) -> bool:
         """Return whether the node can take a task now."""
-        return self.held < self.window and self.usable(now)
+        return self.held < self.window and now >= self.blocked_until and self.able
 
     def answered(self, seconds: float, in_line: int = 1, ran_s: float = 0.0, *, queued: bool = False) -> None:
         """Record a completed task, successful or not.
 
         queued: whether it was expected to queue. in_line, ran_s: its queue position and run time, from `TaskReply`.
         """
-        if in_line == 0:
-            self.way_s = min(self.way_s, seconds - ran_s)
+        if in_line == 0 and seconds - ran_s < self.way_s:
+            self.way_s = seconds - ran_s
         if queued and in_line == 0:
             in_transit = int(self.slots * self.way_s / max(ran_s, 0.001)) + 1
             most = _fewest_extra(self.slots) + min(in_transit, _most_extra(self.slots))
@@ -106,7 +106,7 @@ class NodeCapacity:
         self.full = self.slots + self.extra
         self.lacking = False
         self.failures = 0
-        self.window = min(self.full, self.window + 1)
+        self.window = self.window + 1 if self.window < self.full else self.full
         self.observe(seconds)
 
     def observe(self, seconds: float) -> None:
@@ -148,8 +148,28 @@ class NodeCapacity:
 
     def cost(self) -> float:
         """Estimate the time for one more task. An untried node costs almost nothing, so it gets tried."""
-        load = max(self.held, self.busy) + 1
-        return (self.latency_s or 0.0) * max(1.0, load / max(1, self.slots)) + 1e-6 * load / max(1, self.slots)
+        load = ((self.held if self.held > self.busy else self.busy) + 1) / (self.slots or 1)
+        return (self.latency_s or 0.0) * (load if load > 1.0 else 1.0) + 1e-6 * load
+
+
+class NodePool:
+    """A set of nodes with constant-time updates. `nodes` lists them, for drawing at random."""
+
+    def __init__(self) -> None:
+        self.nodes: list[NodeCapacity] = []
+        self._positions: dict[NodeCapacity, int] = {}
+
+    def update(self, node: NodeCapacity, belongs: bool) -> None:
+        """Add the node if it belongs, and otherwise remove it."""
+        if belongs == (node in self._positions):
+            return
+        if belongs:
+            self._positions[node] = len(self.nodes)
+            self.nodes.append(node)
+            return
+        position, last = self._positions.pop(node), self.nodes.pop()
+        if last is not node:
+            self.nodes[position], self._positions[last] = last, position
 
 
 def _fewest_extra(slots: int) -> int:
@@ -163,7 +183,8 @@ def _most_extra(slots: int) -> int:
 
 def choose(candidates: Sequence[NodeCapacity], rng: random.Random) -> NodeCapacity | None:
     """Pick the cheaper of two random nodes (Mitzenmacher 2001), which is near optimal and avoids herding."""
-    if len(candidates) < 2:
+    if (count := len(candidates)) < 2:
         return candidates[0] if candidates else None
-    first, second = rng.sample(candidates, 2)
+    position, distance = divmod(int(rng.random() * count * (count - 1)), count - 1)  # `sample` is ten times slower
+    first, second = candidates[position], candidates[position - 1 - distance]
     return first if first.cost() <= second.cost() else second

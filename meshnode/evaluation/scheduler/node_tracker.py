@@ -60,6 +60,7 @@ class NodeTracker:
         self._own_slots = self._me.slots or local_slots
         self._watch: AsyncIterator[MemberChange] | None = None
         self._starving_since: tuple[int, float] | None = None  # (rows done, when)
+        self._taken_names: set[str] = set()
         self.names: dict[str, str] = {}
         self.uses_this_process = False
 
@@ -176,6 +177,9 @@ class NodeTracker:
 
     def _display_name(self, member: Member) -> str:
         """Return a member's name, with an id prefix if another live participant has the same name."""
+        if member.name not in self._taken_names:
+            self._taken_names.add(member.name)
+            return member.name
         twins = (one for one in self._mesh.members() if one.name == member.name and one.node_id != member.node_id)
         is_one_of_two = any(one.state == "alive" and one.node_id in self.names for one in twins)
         return f"{member.name} ({member.node_id[:6]})" if is_one_of_two else member.name

@@ -36,12 +36,14 @@ import enum
 import heapq
 import random
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+
+import msgspec
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.node_capacity import NodeCapacity, choose
+from meshnode.evaluation.scheduler.node_capacity import NodeCapacity, NodePool, choose
 
 SAMPLES = 256  # recent durations across all nodes, used for the hedging threshold
 
@@ -77,20 +79,22 @@ class SchedulerLimits:
     remember_lost: bool = True
 
 
-@dataclass(slots=True)
-class _Example:
+# A large mesh has tens of thousands of these. They form no cycles, so the garbage collector need not scan them.
+class _Example(msgspec.Struct, gc=False):
     index: int
     sends: int = 0
     broke: int = 0
     losses: int = 0
     hedged: bool = False  # an example is hedged at most once
-    avoid: set[str] = field(default_factory=set)  # nodes it failed at
-    calls: list[int] = field(default_factory=list)  # in flight; more than one only while hedged
+    avoid: frozenset[str] = frozenset()  # nodes it failed at
+    calls: tuple[int, ...] = ()  # in flight; more than one only while hedged
     fallback: tuple[int, str] | None = None  # (call, node) of the fallback reply
 
+    def forget(self, call: int) -> None:
+        self.calls = () if len(self.calls) == 1 else tuple(other for other in self.calls if other != call)
 
-@dataclass(slots=True)
-class _Call:
+
+class _Call(msgspec.Struct, gc=False):
     example: _Example
     node: NodeCapacity
     sent_at: int
@@ -105,7 +109,8 @@ class Plan:
         self._rng = rng
         self._now = 0
         self._nodes: dict[str, NodeCapacity] = {}
-        self._open: dict[str, NodeCapacity] = {}  # those of _nodes that may be given a task now
+        self._open = NodePool()  # those of _nodes that may be given a task now
+        self._free = NodePool()  # those of _open with a free slot
         self._blocked: set[str] = set()  # nodes in backoff
         self._fresh: deque[_Example] = deque()
         self._retry_queue: list[tuple[int, _Example]] = []  # heap by index: the oldest first, so rows come in order
@@ -162,7 +167,8 @@ class Plan:
         if node is None:
             return []
         self.slots -= node.slots
-        self._open.pop(name, None)
+        self._open.update(node, False)
+        self._free.update(node, False)
         self._blocked.discard(name)
         if not self._limits.remember_lost:
             self._good.discard(name)
@@ -170,7 +176,7 @@ class Plan:
         effects: list[Effect] = []
         for call in [call for call, held in self._calls.items() if held.node is node]:
             example = self._calls.pop(call).example
-            example.calls.remove(call)
+            example.forget(call)
             effects += [Cancel(call), *self._lost(example, name, reason)]
         return effects + self._assign()
 
@@ -183,7 +189,8 @@ class Plan:
         self._good.add(node.name)
         self._refresh(node)
         self._durations.append(seconds)
-        return [*self._drop_calls(example), Count(call, example.index, node.name), *self._assign()]
+        cancelled = self._drop_calls(example) if example.calls else ()
+        return [*cancelled, Count(call, example.index, node.name), *self._assign()]
 
     def failed_on_host(self, call: int, *, place: str = "", pause_ticks: int = 0) -> list[Effect]:
         """Handle a reply with a host-specific failure.
@@ -200,7 +207,7 @@ class Plan:
         if again:
             node.refused(self._now, backoff_delay(pause_ticks, 1024 * pause_ticks, doublings=example.sends - 1))
         else:
-            example.avoid.add(node.name)
+            example.avoid |= {node.name}
             if self._has_untried_node(example):
                 node.failed(self._now)
         self._refresh(node)
@@ -220,7 +227,7 @@ class Plan:
                 self._wait(example)
             case Failure.UNREACHED:
                 node.failed(self._now)
-                example.avoid.add(node.name)
+                example.avoid |= {node.name}
                 self._wait(example)
             case Failure.GONE:
                 node.failed(self._now)
@@ -230,7 +237,7 @@ class Plan:
                 self._wait(example)
             case Failure.BROKE:
                 example.broke += 1
-                example.avoid.add(node.name)
+                example.avoid |= {node.name}
                 if example.broke < self._limits.max_attempts:
                     self._wait(example)
                 else:
@@ -301,14 +308,13 @@ class Plan:
     # -- helpers --
 
     def _refresh(self, node: NodeCapacity) -> None:
-        """Update `_open` and `_blocked` after any change to a node."""
-        if node.open(self._now):
-            self._open[node.name] = node
-        else:
-            self._open.pop(node.name, None)
+        """Update `_open`, `_free` and `_blocked` after any change to a node."""
+        is_open = node.open(self._now)
+        self._open.update(node, is_open)
+        self._free.update(node, is_open and node.held < node.slots)
         if self._now < node.blocked_until:
             self._blocked.add(node.name)
-        else:
+        elif self._blocked:
             self._blocked.discard(node.name)
 
     def _ended(self, call: int) -> _Call | None:
@@ -318,12 +324,12 @@ class Plan:
             self.unwanted += 1
             return None
         held.node.held -= 1
-        held.example.calls.remove(call)
+        held.example.forget(call)
         return held
 
     def _lost(self, example: _Example, node: str, reason: MeshError) -> list[Effect]:
         """Requeue an example whose node was lost, or report it as stuck. It may already have run."""
-        example.avoid.add(node)
+        example.avoid |= {node}
         example.losses += 1
         if example.losses >= self._limits.max_losses:
             return [Stuck(example.index, example.losses, reason)]
@@ -370,15 +376,25 @@ class Plan:
             held.node.overtaken((self._now - held.sent_at) * self._limits.tick_s)
             self._refresh(held.node)
             effects.append(Cancel(call))
-        example.calls.clear()
+        example.calls = ()
         return effects
 
     def _assign(self) -> list[Effect]:
-        if self._is_stopped:
+        if self._is_stopped or not self._open.nodes:
             return []
-        effects = self._hedge()
+        effects = self._hedge() if self._late else []
+        if self._retry_queue:
+            effects += self._retry()
+        while self._fresh and self._open.nodes and self._may_send():
+            if (node := choose(self._with_room(), self._rng)) is None:
+                break
+            effects.append(self._send(self._fresh.popleft(), node))
+        return effects
+
+    def _retry(self) -> list[Effect]:
+        effects: list[Effect] = []
         skipped: list[tuple[int, _Example]] = []
-        while self._retry_queue and self._open and self._may_send():
+        while self._retry_queue and self._open.nodes and self._may_send():
             index, example = heapq.heappop(self._retry_queue)
             node = self._choose(example)
             if node is None:
@@ -388,8 +404,6 @@ class Plan:
                 effects.append(self._send(example, node))
         for waiting in skipped:
             heapq.heappush(self._retry_queue, waiting)
-        while self._fresh and self._may_send() and (node := choose(self._with_room(), self._rng)) is not None:
-            effects.append(self._send(self._fresh.popleft(), node))
         return effects
 
     def _may_send(self) -> bool:
@@ -402,9 +416,7 @@ class Plan:
 
         Near the end, a task queued on one node could miss a slot that is about to free up on another.
         """
-        if self.waiting >= self.slots:
-            return list(self._open.values())
-        return [node for node in self._open.values() if node.held < node.slots]
+        return (self._open if self.waiting >= self.slots else self._free).nodes
 
     def _choose(self, example: _Example) -> NodeCapacity | None:
         """Pick a node where the example has not failed, or any node if it failed everywhere. None means wait."""
@@ -424,7 +436,7 @@ class Plan:
     def _send(self, example: _Example, node: NodeCapacity) -> Send:
         call, self._next_call = self._next_call, self._next_call + 1
         example.sends += 1
-        example.calls.append(call)
+        example.calls += (call,)
         self._calls[call] = _Call(example, node, self._now, node.held >= node.slots)
         node.held += 1
         self._refresh(node)
@@ -455,11 +467,11 @@ class Plan:
     def _hedge(self) -> list[Effect]:
         """Hedge slow calls: resend each to another node with spare capacity."""
         effects: list[Effect] = []
-        for call in list(self._late) if self._open else ():
+        for call in list(self._late):
             held = self._calls.get(call)
             if held is not None:
                 avoid = held.example.avoid | {held.node.name}
-                node = choose([node for node in self._open.values() if node.name not in avoid], self._rng)
+                node = choose([node for node in self._open.nodes if node.name not in avoid], self._rng)
                 if node is None:
                     continue
                 self.hedges += 1
@@ -468,7 +480,7 @@ class Plan:
         return effects
 
     def _starve(self) -> list[Effect]:
-        if self._calls or self._open or not self.waiting:
+        if self._calls or self._open.nodes or not self.waiting:
             self._idle_since = self._now
             return []
         # Waiting only helps if a node may recover: one that is suspect or in backoff.

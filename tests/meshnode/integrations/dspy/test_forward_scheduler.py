@@ -41,6 +41,7 @@ class Nodes:
 async def start_call(nodes: Nodes, forwards: ForwardScheduler) -> asyncio.Task[TaskReply]:
     run = asyncio.create_task(forwards.run(b"", b""))
     await asyncio.sleep(0)
+    await asyncio.sleep(0)  # a request is sent by a task of its own
     assert nodes.asked
     return run
 
@@ -63,6 +64,7 @@ async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
     first = nodes.asked[0][0]
     nodes.known = [member for member in nodes.known if member.name != first]
     forwards._refresh_nodes(forwards._refreshed_at + 1)
+    await asyncio.sleep(0)
     assert [name for name, _ in nodes.asked] in (["a", "b"], ["b", "a"])
     run.cancel()
     with contextlib.suppress(asyncio.CancelledError):
