@@ -6,7 +6,8 @@ reading the rows rebuilds the whole record, also after a crash.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 from meshnode.core.text.json_text import from_json, to_json
@@ -45,13 +46,14 @@ class Conditions:
                 if value not in values and len(values) < MAX_VALUES:
                     values.append(value)
 
-    def to_store(self, facts: Iterable[Fact], *, has_failed: bool) -> tuple[Fact, ...]:
+    def to_store(self, facts: Sequence[Fact], *, has_failed: bool) -> tuple[Fact, ...]:
         """Record a row's conditions, and return the new ones, which must be stored with it.
 
         A failed row may be replaced later, so other rows never rely on the conditions that it stores.
         """
-        if not (new := [one for one in facts if one not in self._stored]):
+        if self._stored.issuperset(facts):
             return ()
+        new = [one for one in facts if one not in self._stored]
         self.add(new)
         kept = tuple(one for one in new if one[2] in self._values.get(one[:2], ()))
         if not has_failed:
@@ -79,7 +81,12 @@ def facts_of(reply: TaskReply, node: str) -> list[Fact]:
     version = [("app", "", f'"{reply.version}"')] if reply.version.isalnum() else []
     if reply.observed is None:
         return version
-    return [*version, *reply.observed.facts, fact("files", node, reply.observed.files)]
+    return [*version, *reply.observed.facts, ("files", node, _as_json(reply.observed.files))]
+
+
+@lru_cache(maxsize=64)
+def _as_json(digest: str) -> str:
+    return fact("", "", digest)[2]
 
 
 def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:

@@ -2,13 +2,14 @@
 
     reader -> plan, executor -> reply -> Count -> scoring -> journal -> aggregator -> on_row, result
 
-Everything runs on the event loop except callable metrics and journal commits, which use threads. Memory is bounded,
-because reading stops one window ahead of the oldest unfinished example.
+Everything runs on the event loop except callable metrics and journal commits, which use threads. Memory is bounded:
+at most one window of examples is unfinished, and rows that wait for a slower one overflow to a temporary file.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -62,7 +63,10 @@ log = structlog.get_logger("meshnode.evaluation")
 Local: TypeAlias = Callable[[RunTask], Awaitable[TaskReply]]
 
 READ_AHEAD = 64  # minimum number of examples to queue in the plan
+REFILL_EVERY = 32  # sends, or rows, between wake-ups of the reader; at most half of READ_AHEAD
+READ_AT_ONCE = 256  # examples, before the reader yields to the event loop
 PROGRESS_EVERY_S = 0.1
+MIN_PROGRESS_GAP_S = 0.05  # between reports of new rows
 SPEND_EVERY_S = 3.0
 NAMED = 4  # nodes named in a progress line
 LAST_ROWS_S = 60.0  # grace period for in-flight rows once a budget is exhausted
@@ -73,7 +77,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
 
     pinned: the values of the shared variables, if they are pinned.
     local_slots: how many tasks this process runs at once, if its node does not say.
-    window: how far beyond the oldest unfinished example to read, at least.
+    window: how many examples may be unfinished; more if the mesh has many slots.
     seed: seeds the scheduler's random choices.
     pace: awaited before each send, retries included. lane: see `RunTask`.
     good_examples: shared by the trials of an optimisation, where a trial in which nothing succeeds just scores 0.
@@ -215,6 +219,7 @@ class Evaluation:
         self._spent: Spent | None = None
         self._admitted = 0
         self._read_all = False
+        self._is_releasing = False
         self._done: asyncio.Future[bool] = self._loop.create_future()  # True: complete, False: stopped
 
     async def run(self) -> EvaluationResult:
@@ -278,6 +283,7 @@ class Evaluation:
     async def _read(self) -> None:
         earlier = None if self._journal is None else aiter(self._journal.rows())
         finished = None if earlier is None else await anext(earlier, None)
+        room = 0
         async for batch in batches(self._examples, self._settings.limit):
             for example in batch:
                 index = self._admitted
@@ -287,9 +293,7 @@ class Evaluation:
                     options = replace_in(options or TaskOptions(), prediction=prediction)
                 else:
                     packed = pack(dict(fields), name=f"example {index}")
-                while not self._has_room():
-                    self._room.clear()
-                    await self._room.wait()
+                room = (room or await self._wait_for_room()) - 1
                 self._admitted += 1
                 pending = PendingExample(example, packed, options, self._settings.state)
                 if earlier is not None and finished is not None and finished[0].index == index:
@@ -312,28 +316,39 @@ class Evaluation:
             raise InvalidInput("the data set is empty; give at least one example")
         self._total = self._admitted
         self._read_all = True
-        self._maybe_done()
+        self._advance()
 
-    def _has_room(self) -> bool:
-        return self._plan.waiting < max(READ_AHEAD, 2 * self._plan.slots) and not self._is_window_full()
+    async def _wait_for_room(self) -> int:
+        """Return how many examples may be admitted, once there is room for any."""
+        if self._admitted:
+            await asyncio.sleep(0)
+        while (room := min(max(READ_AHEAD, 2 * self._plan.slots) - self._plan.waiting, self._room_in_window())) <= 0:
+            self._room.clear()
+            await self._room.wait()
+        unreleased = self._rows.unreleased
+        unreleased.max_in_memory = max(unreleased.max_in_memory, self._window())
+        return min(room, READ_AT_ONCE)
 
-    def _is_window_full(self) -> bool:
-        window = max(self._settings.window, 4 * max(self._plan.slots, self._plan.in_flight))
-        return self._admitted >= self._rows.next_index + window
+    def _window(self) -> int:
+        return max(self._settings.window, 4 * max(self._plan.slots, self._plan.in_flight))
+
+    def _room_in_window(self) -> int:
+        return 0 if self._rows.unreleased.is_full else self._window() - (self._admitted - self._rows.done)
 
     async def _tick_loop(self) -> None:
-        report_at = self._loop.time()
+        reported_at, reported_rows = -math.inf, 0
         while True:
             await asyncio.sleep(self._settings.limits.tick_s)
             self._executor.perform(self._plan.tick())
             if self._ending is None:
                 self._handle_failures()
-            if self._loop.time() >= report_at:
-                report_at = self._loop.time() + PROGRESS_EVERY_S
+            gap_s = PROGRESS_EVERY_S if self._rows.done == reported_rows else MIN_PROGRESS_GAP_S
+            if self._loop.time() >= reported_at + gap_s:
+                reported_at, reported_rows = self._loop.time(), self._rows.done
                 self._report()
 
     def _handle_failures(self) -> None:
-        for row in self._outages.step(is_drained=self._read_all or self._is_window_full()):
+        for row in self._outages.step(is_drained=self._read_all or self._room_in_window() <= 0):
             self._store(row, self._written)
         self._room.set()  # during an outage, queued examples leave the plan
         if (error := self._outages.hopeless) is not None and not self._done.done():
@@ -376,7 +391,8 @@ class Evaluation:
     def task(self, send: Send) -> RunTask:
         """Build the task message for an example."""
         settings, pending = self._settings, self._pending[send.index]
-        self._room.set()  # the queue has shrunk
+        if not send.call % REFILL_EVERY:
+            self._room.set()  # the queue has shrunk
         self._outages.detector.sent(send.index)
         return RunTask(
             program=self._program,
@@ -397,18 +413,19 @@ class Evaluation:
         pending = self._pending[send.index]
         self._nodes.wait_reason = None
         plan = self._plan
-        plan.max_in_flight = next_limit(plan.max_in_flight, in_flight=plan.in_flight - 1, slots=plan.slots, reply=reply)
+        if reply.waited_s or plan.max_in_flight is not None:
+            others = plan.in_flight - 1
+            plan.max_in_flight = next_limit(plan.max_in_flight, in_flight=others, slots=plan.slots, reply=reply)
         try:
             pending.prediction = unpack(reply.prediction) if reply.prediction else None
         except MeshError as error:
             raise WorkerCrashed(f"the worker's prediction can't be read: {error}") from None
         pending.receive(reply)
-        if budget_error_in_reply(reply) is not None:
+        if reply.error is None or budget_error_in_reply(reply) is not None:
             return None  # no other node would do better
-        if reply.has_timed_out and reply.error is not None:
+        if reply.has_timed_out:
             raise MeshTimeout(reply.error.message)
-        pause = pause_s(reply)
-        if pause is None or reply.error is None:
+        if (pause := pause_s(reply)) is None:
             return None
         pending.node_errors[self._nodes.names[send.node]] = f"{reply.error.type}: {reply.error.message}"
         return HostFailure(pause_s=pause)
@@ -431,14 +448,14 @@ class Evaluation:
 
     def _has_rows_in_flight(self) -> bool:
         is_writing = self._rows.done + len(self._pending) < self._admitted
-        return bool(self._plan.in_flight or self._scorer.measuring or is_writing)
+        return bool(self._plan.in_flight or self._scorer.measuring or is_writing or self._is_releasing)
 
     def count(self, index: int, node: str) -> None:
         """Accept and score the reply that `judge` stored for this call."""
         pending = self._pending[index]
         assert pending.reply is not None, "a reply must be stored before it is counted"
         name = self._nodes.names[node]
-        if pending.reply.error is None:
+        if pending.node_errors and pending.reply.error is None:
             self._warn_of_failing_nodes(pending.node_errors, name)
         self._rows.ran(pending.reply.version, name)
         self._scorer.score(index, pending.example, pending.reply, pending.prediction, name)
@@ -484,7 +501,7 @@ class Evaluation:
 
     def _request(self, node: str, task: RunTask, within_s: float) -> Awaitable[TaskReply]:
         if self._local is not None and node == self._me:
-            return asyncio.wait_for(self._local(task), within_s)
+            return asyncio.wait_for(asyncio.ensure_future(self._local(task)), within_s)  # in its own context
         return self._mesh.request(node, task, timeout_s=within_s)
 
     def _warn_of_failing_nodes(self, node_errors: Mapping[str, str], other: str) -> None:
@@ -534,12 +551,28 @@ class Evaluation:
 
     def _accept(self, row: Row, digest: bytes) -> None:
         self._rows.accept(row, digest)
-        self._room.set()
-        self._maybe_done()
+        if not self._rows.done % REFILL_EVERY:
+            self._room.set()
+        self._advance()
 
-    def _maybe_done(self) -> None:
-        if self._read_all and self._rows.done == self._admitted and not self._done.done():
+    def _advance(self) -> None:
+        """Schedule the release of rows that are ready, or end the evaluation after its last row."""
+        if self._is_releasing:
+            return
+        if self._rows.unreleased.has_next:
+            self._is_releasing = True
+            self._loop.call_soon(self._release)
+        elif self._read_all and self._rows.done == self._admitted and not self._done.done():
             self._done.set_result(True)
+
+    def _release(self) -> None:
+        self._is_releasing = False
+        if not self._done.done():
+            try:
+                self._rows.release()
+            except Exception as raised:  # by the caller's on_row
+                self._abort(raised)
+            self._advance()
 
     def _helper_ended(self, helper: asyncio.Task[None]) -> None:
         if not helper.cancelled() and (error := helper.exception()) is not None:

@@ -23,7 +23,7 @@ from meshnode.runs.store.trial_rows import TrialRows
 T = TypeVar("T")
 Written: TypeAlias = Callable[[Exception | None], None]
 
-AUTOSAVE_EVERY_S = 0.5  # between two writes of an autosaved run
+AUTOSAVE_EVERY_S = 0.5  # between two writes of an autosaved run, unless many rows are waiting
 MAX_PENDING_ROWS = 5_000  # its unwritten rows before backpressure applies
 
 
@@ -59,7 +59,8 @@ class RunJournal:
         self._waiting: list[tuple[Finished, Written | None]] = []
         self._unwritten = 0
         self._writer: asyncio.Task[None] | None = None
-        self._closing = asyncio.Event()
+        self._is_due = asyncio.Event()  # write without waiting for more rows
+        self._is_closing = False
 
     async def rows(self, *, with_accounts: bool = False) -> AsyncIterator[tuple[Row, bytes]]:
         """Yield the rows that a resumed run has stored, in index order, each with its example's digest."""
@@ -74,6 +75,8 @@ class RunJournal:
         self._unwritten += 1
         is_acknowledged = self._run.is_background and self._unwritten <= MAX_PENDING_ROWS
         self._waiting.append((finished, None if is_acknowledged else written))
+        if len(self._waiting) == MAX_PENDING_ROWS // 4:
+            self._is_due.set()
         if self._writer is None:
             self._writer = asyncio.get_running_loop().create_task(self._write())
         if is_acknowledged:
@@ -81,7 +84,8 @@ class RunJournal:
 
     async def close(self, result: EvaluationResult | None) -> None:
         """Write the remaining rows. `result` is None if the evaluation failed."""
-        self._closing.set()
+        self._is_closing = True
+        self._is_due.set()
         if self._writer is not None:
             await self._writer
         self._thread.shutdown(wait=False)
@@ -91,10 +95,11 @@ class RunJournal:
     async def _write(self) -> None:
         try:
             while self._waiting:
-                if self._run.is_background:
+                if self._run.is_background and not self._is_closing:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(AUTOSAVE_EVERY_S):
-                            await self._closing.wait()
+                            await self._is_due.wait()
+                self._is_due.clear()
                 batch, self._waiting = self._waiting, []
                 error: Exception | None = None
                 try:

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+import math
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 
+import msgspec
+from msgspec.structs import replace
+
+from channels.text import readable
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, percent
 from meshnode.evaluation.row_statistics import RowStatistics
 
 RATE_OVER_S = 10.0
+RELEASE_ROWS = 512  # per call: a slow row may have held back millions, which would block the event loop
+
+_decode = msgspec.msgpack.Decoder(tuple[Row, bytes]).decode
 
 
 class RowAggregator:
-    """A reorder buffer for rows. All rows before `next_index` have been passed to `on_row`.
+    """A reorder buffer for rows. `unreleased` holds those that have not been passed to `on_row` yet.
 
     Scores are summed in input order, so that rounding does not depend on completion order.
     """
@@ -23,15 +33,17 @@ class RowAggregator:
         self._keep = keep
         self._on_row = on_row
         self._rows: list[Row] = []
-        self._early: dict[int, tuple[Row, bytes]] = {}  # out-of-order rows, bounded by the coordinator's window
-        self._sum = 0.0
+        self._sum = 0.0  # of the released rows
+        self._unordered_sum = 0.0  # of all rows, in completion order
         self._nodes: Counter[str] = Counter()
-        self._versions: dict[str, set[str]] = {}
+        self._versions: defaultdict[str, set[str]] = defaultdict(set)
         self._started = now
         self._marks: deque[tuple[float, int]] = deque([(now, 0)])  # (time, rows evaluated), for the rate
         self._causes = FailureCauses()
         self.statistics = RowStatistics()
-        self.next_index = 0
+        self.unreleased = SpillBuffer(_encode_row, _decode_row)
+        if keep:  # all rows stay in memory anyway
+            self.unreleased.max_in_memory = math.inf
         self.done = 0
         self.failed = 0
         self.infrastructure_failed = 0
@@ -39,19 +51,27 @@ class RowAggregator:
 
     def accept(self, row: Row, digest: bytes = b"") -> None:
         """Accept a row with its example's digest. Rows may arrive in any order, but each index only once."""
-        twice = row.index < self.next_index or row.index in self._early
+        unreleased = self.unreleased
+        twice = row.index < unreleased.next_index or row.index in unreleased.in_memory
         assert not twice, f"example {row.index} was counted twice"
         self.done += 1
-        self.failed += row.error is not None
-        self.infrastructure_failed += is_infrastructure_failure(row.error)
+        self._unordered_sum += row.score
         if row.error is not None:
+            self.failed += 1
+            self.infrastructure_failed += is_infrastructure_failure(row.error)
             self._causes.add(f"{row.error.type}: {row.error.message}")
         self._nodes[row.node] += 1
-        self._early[row.index] = row, digest
-        while self.next_index in self._early:
-            ready, digest = self._early.pop(self.next_index)
+        unreleased.put(row.index, (row, digest))
+        if row.index == unreleased.next_index:
+            self.release()
+
+    def release(self) -> None:
+        """Emit some of the rows that are next in order. Call it again while `unreleased.has_next`."""
+        for _ in range(RELEASE_ROWS):
+            if not self.unreleased.has_next:
+                return
+            ready, digest = self.unreleased.take()
             self.statistics.add(ready, digest)
-            self.next_index += 1
             self._sum += ready.score
             if self._keep:
                 self._rows.append(ready)
@@ -61,7 +81,7 @@ class RowAggregator:
     def ran(self, version: str, node: str) -> None:
         """Record the app version that a node ran. An empty version means unknown."""
         if version:
-            self._versions.setdefault(version, set()).add(node)
+            self._versions[version].add(node)
 
     def progress(self, now: float, total: int | None, retries: int, *, run: str | None = None) -> Progress:
         """Return a progress snapshot. The rate covers the last few seconds and excludes resumed rows."""
@@ -100,7 +120,8 @@ class RowAggregator:
         run: str | None = None,
     ) -> EvaluationResult:
         """Return the result so far, including rows after a gap. unable: the reason per node name."""
-        early = [self._early[index][0] for index in sorted(self._early)] if self._keep else []
+        held = self.unreleased.in_memory
+        early = [held[index][0] for index in sorted(held)] if self._keep else []
         return EvaluationResult(
             score=percent(self._total_score(), self.done),
             examples=self.done,
@@ -122,4 +143,16 @@ class RowAggregator:
         )
 
     def _total_score(self) -> float:
-        return self._sum + sum(self._early[index][0].score for index in sorted(self._early))
+        return self._unordered_sum if self.unreleased else self._sum
+
+
+def _encode_row(item: tuple[Row, bytes]) -> bytes:
+    row, digest = item
+    return msgspec.msgpack.encode(
+        (replace(row, prediction=pack(row.prediction), feedback=readable(row.feedback)), digest)
+    )
+
+
+def _decode_row(data: bytes) -> tuple[Row, bytes]:
+    row, digest = _decode(data)
+    return replace(row, prediction=unpack(row.prediction), uses=row.uses or ()), digest

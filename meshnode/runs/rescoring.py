@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from base64 import b64encode
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeAlias
 
+import msgspec
 from msgspec.structs import replace
 
 from meshnode.core.serialization import unpack
+from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
 from meshnode.evaluation.metrics.results import Metrics, measure, resolve
@@ -27,6 +28,8 @@ from meshnode.runs.store.trial_rows import PAGE
 #: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
 #: Returns what the metrics spent.
 Score: TypeAlias = Callable[[Iterable[Mapping[str, Any]], Callable[[Row], None]], Spent | None]
+
+_decode_pending = msgspec.msgpack.Decoder(tuple[Finished, bool]).decode
 
 
 def score_here(metrics: Metrics) -> Score:
@@ -89,7 +92,7 @@ class _Writer:
 
     def __init__(self, run: OpenRun) -> None:
         self._run = run
-        self._pending: deque[tuple[Finished, bool]] = deque()  # (row, whether it has a prediction to score)
+        self._pending = SpillBuffer(msgspec.msgpack.encode, _decode_pending)  # (row, whether it has a prediction)
         self._batch: list[Finished] = []
         self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
 
@@ -111,13 +114,13 @@ class _Writer:
             raise InvalidInput("this run has no predictions to score; `meshnode runs show --failed` shows its errors")
 
     def take(self, scored: Row) -> None:
-        while not (first := self._pending.popleft())[1]:
+        while not (first := self._pending.take())[1]:
             self._add(first[0])
         self._add(with_scores(first[0], scored))
 
     def finish(self, source: Run, *, is_whole: bool) -> EvaluationResult:
-        for finished, _ in self._pending if is_whole else ():
-            self._add(finished)
+        while is_whole and self._pending:
+            self._add(self._pending.take()[0])
         self._run.add(self._batch)
         complete = is_whole and source.state == "done"
         result = self._rows.result(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -58,6 +57,8 @@ def run(
     from meshnode.cli.evaluate.execution import run_evaluation
     from meshnode.cli.evaluate.rows import parse_row
     from meshnode.cli.evaluate.run_once import run_once
+    from meshnode.core.serialization import pack, unpack
+    from meshnode.core.spill_buffer import SpillBuffer
     from meshnode.evaluation.options import NO_METRIC
     from meshnode.evaluation.table_export import error_line
 
@@ -86,7 +87,7 @@ def run(
         )
         print_status(f"once it is done, write the rows with `meshnode runs export {run_id} --out {out or 'FILE'}`")
         return
-    in_flight: deque[Mapping[str, Any]] = deque()  # bounded by the evaluation's backpressure
+    in_flight = SpillBuffer[Mapping[str, Any]](pack, unpack)  # the examples whose rows have not come back
     first_error: str | None = None
 
     def examples() -> Iterator[Mapping[str, Any]]:
@@ -96,7 +97,7 @@ def run(
 
     def on_row(fields: dict[str, Any]) -> None:
         nonlocal first_error
-        row = parse_row(fields, in_flight.popleft())
+        row = parse_row(fields, in_flight.take())
         if first_error is None and row.error is not None:
             first_error = f"row {row.index}: {error_line(row)}"
             if row.error.type == "KeyError":

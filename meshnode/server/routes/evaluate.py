@@ -22,6 +22,7 @@ import structlog
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
@@ -168,7 +169,8 @@ class _Reply:
         self._lock = asyncio.Lock()
         self._latest: Any = None
         self._noted = asyncio.Event()
-        self._rows = bytearray()
+        self._rows = SpillBuffer[bytes](bytes, bytes)  # lines; all rows behind a slow one arrive at once
+        self._unsent_bytes = 0
         self._caught_up = asyncio.Event()
         self._caught_up.set()
 
@@ -179,9 +181,10 @@ class _Reply:
 
     def row(self, row: Row) -> None:
         """Queue a row for sending."""
-        self._rows += to_json({"row": row_with_its_run(row)}) + b"\n"
+        self._rows.append(line := to_json({"row": row_with_its_run(row)}) + b"\n")
+        self._unsent_bytes += len(line)
         self._noted.set()
-        if len(self._rows) > BEHIND_BYTES:
+        if self._unsent_bytes > BEHIND_BYTES:
             self._caught_up.clear()
 
     async def caught_up(self) -> None:
@@ -213,9 +216,16 @@ class _Reply:
                 await self._send(
                     {"type": "http.response.start", "status": status, "headers": [(b"content-type", content_type)]}
                 )
-            rows, self._rows = bytes(self._rows), bytearray()
-            await self._send({"type": "http.response.body", "body": rows + to_json(value) + b"\n", "more_body": more})
-            if len(self._rows) <= BEHIND_BYTES:
+            body = bytearray()
+            for _ in range(len(self._rows)):
+                body += (line := self._rows.take())
+                self._unsent_bytes -= len(line)
+                if len(body) > BEHIND_BYTES:
+                    await self._send({"type": "http.response.body", "body": bytes(body), "more_body": True})
+                    body.clear()
+            body += to_json(value) + b"\n"
+            await self._send({"type": "http.response.body", "body": bytes(body), "more_body": more})
+            if self._unsent_bytes <= BEHIND_BYTES:
                 self._caught_up.set()
 
 

@@ -135,39 +135,6 @@ async def test_data_set_is_read_as_needed_in_bounded_memory() -> None:
     assert furthest <= 102
 
 
-async def test_straggler_stops_the_reading_at_the_window() -> None:
-    read = 0
-
-    def source() -> Iterator[dict[str, Any]]:
-        nonlocal read
-        for n in range(1500):
-            read += 1
-            yield {"n": n, "answer": ""}
-
-    resume = asyncio.Event()
-    mesh, nodes = mesh_of(1, lambda inputs: {"answer": ""})
-
-    async def hold_the_first(task: RunTask) -> TaskReply:
-        if unpack(task.example)["n"] == 0:
-            await resume.wait()
-        return await nodes[0].run(task)
-
-    nodes[0].answer = hold_the_first
-    finished: list[int] = []
-    evaluation = Evaluation(
-        as_mesh(mesh), "qa", source(), Settings(window=200), on_row=lambda row: finished.append(row.index)
-    )
-    work = asyncio.ensure_future(evaluation.run())
-    await until(lambda: evaluation.result().examples == 199)
-    for _ in range(100):
-        await asyncio.sleep(0)
-    assert finished == []
-    assert read <= 200 + 2 * 64, "a batch in hand and one in the thread"
-    resume.set()
-    assert (await work).examples == 1500
-    assert finished == list(range(1500))
-
-
 async def test_iterator_that_blocks_does_not_hold_up_the_loop() -> None:
     resume = threading.Event()
 
