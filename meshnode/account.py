@@ -56,10 +56,12 @@ class AccountRecorder:
         else:
             self._left_out += 1
 
-    def told(self) -> Account | None:
+    def result(self) -> Account | None:
         """Return the recorded usage and steps, or None if nothing was recorded."""
         uses = self._models.take()
         return Account(uses, self._steps, self._left_out) if uses or self._steps else None
+
+    told = result  # its name in earlier releases
 
 
 _recorder: ContextVar[AccountRecorder | None] = ContextVar("meshnode_account", default=None)

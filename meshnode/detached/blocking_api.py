@@ -10,7 +10,7 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.optimization.options import DetachedOptimizeOptions
-from meshnode.optimization.results import BestState, OptimisationResult
+from meshnode.optimization.results import BestState, OptimizationResult
 from meshnode.state.blocking_api import Runner
 
 
@@ -59,7 +59,7 @@ class BlockingRunHandle:
 
     def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
-    ) -> EvaluationResult | OptimisationResult:
+    ) -> EvaluationResult | OptimizationResult:
         """Wait for the run to end, and return the same result as `evaluate` or `optimize`."""
         return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
 

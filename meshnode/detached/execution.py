@@ -23,7 +23,7 @@ from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.mesh import Mesh
 from meshnode.optimization.history import storable
 from meshnode.optimization.reserve import detached_budget
-from meshnode.optimization.results import OptimisationProgress, OptimisationResult
+from meshnode.optimization.results import OptimizationProgress, OptimizationResult
 from meshnode.programs.tasks.run_code import CODE, RunCode, stored_code
 from meshnode.runs.store.copies import Delta, Part
 from meshnode.runs.store.runs import Checkpoint, Finished, Point, Run, State
@@ -53,7 +53,7 @@ class Engine(Protocol):
         ...
 
     @property
-    def optimize(self) -> Callable[..., Awaitable[OptimisationResult]]:
+    def optimize(self) -> Callable[..., Awaitable[OptimizationResult]]:
         """See `Node.optimize`."""
         ...
 
@@ -62,7 +62,7 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
     """Run the examples that have no row yet, then store the result."""
     run_id, spec = record.run_id, record.spec
 
-    def on_progress(progress: Progress | OptimisationProgress) -> None:
+    def on_progress(progress: Progress | OptimizationProgress) -> None:
         live.details = msgspec.to_builtins(progress)
         if progress.done and progress.done >= live.done:  # a resumed run counts its stored rows up from 0
             live.done, live.score = progress.done, progress.score
@@ -77,7 +77,7 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
         stored_code.set(replace(msgspec.convert(settings[CODE], RunCode), run=run_id))  # for this run's task only
     if options.pop(SHIPS_CODE, False) and not can_run_code(mesh.me, options.get("tags", {})):
         options["distributed"] = True
-    result: EvaluationResult | OptimisationResult
+    result: EvaluationResult | OptimizationResult
     try:
         if spec.kind == EVALUATION:
             options |= {"total": spec.total, "keep_results": False, "retry_failed": record.retry_failed}

@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from meshnode.jobs.api import Jobs
     from meshnode.models.service import Models
     from meshnode.optimization.demos import Demos
-    from meshnode.optimization.results import OptimisationResult
+    from meshnode.optimization.results import OptimizationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
     from meshnode.state.sessions import Session
@@ -274,9 +274,11 @@ class Node:
         return self._serving
 
     @property
-    def standing(self) -> Literal["joining", "serving", "leaving"]:
+    def phase(self) -> Literal["joining", "serving", "leaving"]:
         """The node's lifecycle phase."""
         return "leaving" if self._left.is_set() or self._leaving else "serving" if self._joined else "joining"
+
+    standing = phase  # its name in earlier releases
 
     @property
     def failure(self) -> Exception | None:
@@ -476,7 +478,7 @@ class Node:
 
     async def optimize(
         self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
-    ) -> OptimisationResult:
+    ) -> OptimizationResult:
         """Look for the state with which a program scores best: instructions, demos, variables.
 
         examples: the data that candidates are scored on. options: see `meshnode.OptimizeOptions`.

@@ -30,7 +30,7 @@ from meshnode.workers.process_host import Interpreter, ProcessHost
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.shipping")
+log = structlog.get_logger("meshnode.deploy")
 
 OTHER_VERSION = "this host does not have the version of the app that the run started with; start a new run"
 

@@ -21,7 +21,7 @@ from meshnode.node.standalone_variables import open_backend
 if TYPE_CHECKING:
     from meshnode.state.backends.log_backed_state import LogState
 
-log = structlog.get_logger("meshnode.home")
+log = structlog.get_logger("meshnode.state_backend")
 
 CONNECT_TIMEOUT_S = 5.0  # how long startup waits for the backend
 POLL_INTERVAL_S = 1.0

@@ -40,7 +40,7 @@ from meshnode.workers.protocol import Task
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.work")
+log = structlog.get_logger("meshnode.tasks")
 
 
 class TaskService:

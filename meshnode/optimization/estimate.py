@@ -32,7 +32,7 @@ UNKNOWN_TOKENS = 150  # of a field that the data does not have, such as reasonin
 SAMPLE = 200  # examples, and candidates
 
 
-class OptimisationEstimate(msgspec.Struct, frozen=True, kw_only=True):
+class OptimizationEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a dry run. A range runs from a search that drops candidates at once to one that drops none.
 
     train, examples, test: the sizes of the demo source, the scoring set and the test set.
@@ -57,7 +57,7 @@ class _Request(NamedTuple):
 
 async def estimate_optimisation(
     mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
-) -> OptimisationEstimate:
+) -> OptimizationEstimate:
     """Prepare an optimisation with all its checks, and estimate it instead of starting it. Raises as `prepare` does."""
     search = await prepare(mesh, program, examples, request, pins)
     predictors, offers = await predictors_of(mesh, program, request.tags), await offered_models(mesh)
@@ -69,7 +69,7 @@ def _estimate(
     request: OptimisationRequest,
     predictors: Sequence[Predictor] | None,
     offers: Mapping[str, Offer],
-) -> OptimisationEstimate:
+) -> OptimizationEstimate:
     space, rng, others = search.space, random.Random(request.seed), search.max_trials - 1
     sample = rng.sample(list(space.examples), min(SAMPLE, len(space.examples)))
     lengths = {name: fmean(len(str(one.get(name, ""))) for one in sample) for name in sample[0]}
@@ -108,7 +108,7 @@ def _estimate(
         each = fmean(rest or [base])
         saved = (winner - first) * (each - min(rest, default=each))  # the winner may be the cheapest candidate
         usd = round(fixed + least * each - saved, 6), round(fixed + most * each, 6)
-    return OptimisationEstimate(
+    return OptimizationEstimate(
         trials=search.max_trials,
         train=len(space.demos),
         examples=size,
@@ -144,3 +144,6 @@ def _price(model: str, offers: Mapping[str, Offer]) -> tuple[float, float] | Non
 
 def _usd(request: _Request, price: tuple[float, float] | None) -> float:
     return 0.0 if price is None else (request.prompt_tokens * price[0] + request.completion_tokens * price[1]) / 1e6
+
+
+OptimisationEstimate = OptimizationEstimate  # its name in earlier releases

@@ -22,7 +22,7 @@ import msgspec
 
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.optimization.results import HeldOut, OptimisationProgress
+from meshnode.optimization.results import HeldOut, OptimizationProgress
 from meshnode.optimization.search_space import Trial, best_of
 from meshnode.runs.store.runs import RunReader, State
 
@@ -62,7 +62,7 @@ class History:
         """Record the scores that `add` left out: those of dropped trials are final only once their race has ended."""
         await asyncio.get_running_loop().run_in_executor(self._thread, self._add_scores, trials)
 
-    def report(self, progress: OptimisationProgress) -> None:
+    def report(self, progress: OptimizationProgress) -> None:
         """Store the latest progress in the background."""
         self._run.report(progress)
 

@@ -41,8 +41,8 @@ from meshnode.optimization.request import OptimisationRequest, PreparedSearch, o
 from meshnode.optimization.reserve import Reserve, detached_budget
 from meshnode.optimization.results import (
     HeldOut,
-    OptimisationProgress,
-    OptimisationResult,
+    OptimizationProgress,
+    OptimizationResult,
     best_state,
     merge_failures,
 )
@@ -60,7 +60,7 @@ REPORT_EVERY_S = 0.5  # while trials run
 
 async def optimize(
     mesh: Mesh, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
-) -> OptimisationResult:
+) -> OptimizationResult:
     """Optimise a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
     return await run_optimisation(mesh, program, examples, optimisation_request(program, options), None)
 
@@ -72,7 +72,7 @@ async def run_optimisation(
     request: OptimisationRequest,
     pins: Pins | None,
     models: Backend | None = None,
-) -> OptimisationResult:
+) -> OptimizationResult:
     """Prepare a request, open its run, and try the candidates that have no score yet. models: sends reflections."""
     search = await prepare(mesh, program, examples, request, pins)
     async with open_run(request, search.run) as run:
@@ -122,7 +122,7 @@ class Optimizer:
         self._started, self._reported_at = self._clock(), -math.inf
         self.done: dict[int, Trial] = {}
 
-    async def run(self, models: Backend | None = None) -> OptimisationResult:
+    async def run(self, models: Backend | None = None) -> OptimizationResult:
         """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
         state: Any = "failed"
         token = scored_run.set(self._run_id)  # the tasks of its evaluations and the metric's threads copy the context
@@ -424,10 +424,10 @@ class Optimizer:
     def _trials(self) -> list[Trial]:
         return [self.done[number] for number in sorted(self.done)]
 
-    def _result(self) -> OptimisationResult:
+    def _result(self) -> OptimizationResult:
         trials = self._trials()
         best = best_of(trials)
-        return OptimisationResult(
+        return OptimizationResult(
             state=best.candidate.state,
             score=best.score,
             base_score=trials[0].score,
@@ -463,7 +463,7 @@ class Optimizer:
         failures = merge_failures(
             [*(trial.failures for trial in done), *(trial_progress.failures(one) for _, one in self._running.values())]
         )
-        progress = OptimisationProgress(
+        progress = OptimizationProgress(
             done=len(done),
             budget=self._max_trials,
             best=0 if best is None else best.best,

@@ -15,7 +15,7 @@ from meshnode.evaluation.options import (
     DetachedOptions,
     RunOptions,
 )
-from meshnode.optimization.results import OptimisationProgress
+from meshnode.optimization.results import OptimizationProgress
 
 
 class OptimisationOptions(RunOptions, total=False):
@@ -71,7 +71,7 @@ class OptimizeOptions(OptimisationOptions, AttachedOptions, total=False):
     """
 
     metric: str | Metric
-    on_progress: Annotated[Callable[[OptimisationProgress], None] | None, FUNCTION]
+    on_progress: Annotated[Callable[[OptimizationProgress], None] | None, FUNCTION]
     on_run: Annotated[Callable[[str], None] | None, FUNCTION]
 
 

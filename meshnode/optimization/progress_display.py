@@ -17,9 +17,9 @@ from typing import Any, TextIO, TypeAlias
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.evaluation.results import Progress
-from meshnode.optimization.results import OptimisationProgress
+from meshnode.optimization.results import OptimizationProgress
 
-AnyProgress: TypeAlias = Progress | OptimisationProgress
+AnyProgress: TypeAlias = Progress | OptimizationProgress
 
 NODES_SHOWN = 6
 LINE_EVERY_S = 10.0  # when the stream is not a terminal
@@ -38,7 +38,7 @@ def describe(progress: AnyProgress) -> str:
     """Format one line with the rows done, score, failures, rate, time left and rows per node."""
     total = _total(progress)
     parts = [f"{progress.done}/{total}" if total else f"{progress.done}", f"score {progress.score:.2f}"]
-    if isinstance(progress, OptimisationProgress):
+    if isinstance(progress, OptimizationProgress):
         parts += [f"trial {progress.best}", f"base {progress.base_score:.2f}", f"{progress.evaluated} runs"]
         if dropped := sum(one.status == "dropped" for one in progress.trials):
             parts.append(f"{dropped} dropped")
@@ -114,7 +114,7 @@ class _LogDisplay:
 
 
 def _total(progress: AnyProgress) -> int | None:
-    return progress.budget if isinstance(progress, OptimisationProgress) else progress.total
+    return progress.budget if isinstance(progress, OptimizationProgress) else progress.total
 
 
 def _is_done(progress: AnyProgress) -> bool:

@@ -32,14 +32,14 @@ from meshnode.optimization.history import KIND, VERSION
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.reflective.precheck import check_reflection
 from meshnode.optimization.reflective.strategy import Gepa
-from meshnode.optimization.results import OptimisationProgress
+from meshnode.optimization.results import OptimizationProgress
 from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
 from meshnode.optimization.state_precheck import check_candidates, check_models, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 from meshnode.programs.state_validation import MODEL
 from meshnode.runs.store.runs import NAME
 
-log = structlog.get_logger("meshnode.optimisation")
+log = structlog.get_logger("meshnode.optimization")
 
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
 
@@ -67,7 +67,7 @@ class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
     seed: int = 0
     checkpoint_every: int = 5
     metric: str | Metric = "exact"
-    on_progress: Callable[[OptimisationProgress], None] | None = None
+    on_progress: Callable[[OptimizationProgress], None] | None = None
     on_run: Callable[[str], None] | None = None
 
 

@@ -46,7 +46,7 @@ class TrialProgress(msgspec.Struct, frozen=True, kw_only=True):
     usd_per_1000: float | None = None
 
 
-class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
+class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The best state found, and all trials in order, starting with the base.
 
     score, base_score: 100 * the mean on the scoring set, rounded to 2 places. Selection makes `score` optimistic.
@@ -121,7 +121,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
         return value
 
 
-class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
+class OptimizationProgress(msgspec.Struct, frozen=True, kw_only=True):
     """Optimisation progress: trials done out of `budget`, program runs, and the best score so far.
 
     With `wait_out_outages` it is also reported during trials; until the base has finished, the scores are 0.
@@ -201,3 +201,7 @@ def summary(trial: Trial) -> dict[str, Any]:
     if trial.dropped:
         fields["dropped"] = True
     return fields | {name: usd for name in ("cost_usd", "spent_usd") if (usd := getattr(trial, name)) is not None}
+
+
+OptimisationResult = OptimizationResult  # its name in earlier releases
+OptimisationProgress = OptimizationProgress  # its name in earlier releases

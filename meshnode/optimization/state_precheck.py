@@ -31,7 +31,7 @@ from meshnode.optimization.search_space import Space, State
 from meshnode.programs.adapters import Predictor
 from meshnode.recovery import Reason
 
-log = structlog.get_logger("meshnode.optimisation")
+log = structlog.get_logger("meshnode.optimization")
 
 BUILD_S = 300.0
 SAMPLES = 12  # candidates that must all be rejected; if only some are, only their trials fail

@@ -129,7 +129,7 @@ class BlockingSession:
 
     def __enter__(self) -> BlockingSession:
         self._run(self._session.start())
-        self._around.enter_context(self._session.here())
+        self._around.enter_context(self._session.activate())
         if "dspy" in sys.modules:
             self._around.enter_context(sys.modules["dspy"].context(**{SESSION_SETTING: self._session}))
         return self

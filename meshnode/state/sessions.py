@@ -89,7 +89,7 @@ class Session:
         return self._packed[1]
 
     @contextlib.contextmanager
-    def here(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Make this the current session for calls within the block."""
         token = current_session.set(self)
         try:
@@ -97,6 +97,8 @@ class Session:
         finally:
             with contextlib.suppress(ValueError):  # exited in a different task, as in fixtures
                 current_session.reset(token)
+
+    here = activate  # its name in earlier releases
 
     async def start(self) -> None:
         """Begin the session. Raises InvalidInput (`ttl_s` is out of bounds), NoLeader, OutcomeUnknown."""
@@ -128,7 +130,7 @@ class Session:
 
     async def __aenter__(self) -> Session:
         await self.start()
-        self._here.enter_context(self.here())
+        self._here.enter_context(self.activate())
         return self
 
     async def __aexit__(

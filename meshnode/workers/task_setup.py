@@ -110,7 +110,7 @@ class TaskRecorder:
         seconds, observed = time.perf_counter() - self._started, None
         if (observer := self._observer) is not None:
             observed = Observed(tuple(observer.facts), observer.truncated > 0, os.environ.get(FILES_VARIABLE, ""))
-        account = None if self._account is None else self._account.told()
+        account = None if self._account is None else self._account.result()
         return TaskReply(
             prediction,
             scored[0],

@@ -97,6 +97,6 @@ def test_an_account_is_bounded_and_optional():
     recorder = AccountRecorder()
     for number in range(MAX_STEPS + 5):
         account.step(f"step {number}", "é" * MAX_STEP_BYTES if number == 0 else None)
-    record = recorder.told()
+    record = recorder.result()
     assert (len(record.steps), record.left_out) == (MAX_STEPS, 5)
     assert len(record.steps[0].inputs.encode()) <= MAX_STEP_BYTES + 3

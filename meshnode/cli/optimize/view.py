@@ -1,6 +1,6 @@
 """Shows a running optimisation: its best score against the dollars spent, its candidates, and its instruction diff.
 
-Progress is an `OptimisationProgress` as JSON. A node of an earlier release reports no trials.
+Progress is an `OptimizationProgress` as JSON. A node of an earlier release reports no trials.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshnode.core.text.terminal_escaping import visible
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from meshnode.optimization.results import OptimisationProgress
+    from meshnode.optimization.results import OptimizationProgress
 
 Progress = Mapping[str, Any]
 
@@ -30,12 +30,12 @@ _MARKS = {"same": ("", "", "dim"), "removed": ("[-", "-]", "red"), "added": ("{+
 
 
 @contextmanager
-def live_view(program: str) -> Iterator[Callable[[Progress | OptimisationProgress], None]]:
+def live_view(program: str) -> Iterator[Callable[[Progress | OptimizationProgress], None]]:
     """Show progress in place on a terminal, and only the reasons for waiting elsewhere."""
     if not sys.stderr.isatty():
         reasons = [""]
 
-        def report(progress: Progress | OptimisationProgress) -> None:
+        def report(progress: Progress | OptimizationProgress) -> None:
             waiting = progress.get("waiting") if isinstance(progress, Mapping) else progress.waiting
             if waiting and waiting != reasons[0]:
                 print_status(waiting)
@@ -48,7 +48,7 @@ def live_view(program: str) -> Iterator[Callable[[Progress | OptimisationProgres
     from rich.live import Live
 
     console = Console(stderr=True, highlight=False)
-    latest: list[Progress | OptimisationProgress] = [{}]
+    latest: list[Progress | OptimizationProgress] = [{}]
 
     def draw() -> RenderableType:  # on Live's thread, so that frequent reports cost nothing
         return render(program, msgspec.to_builtins(latest[0]), console.width, console.height - 1)

@@ -20,7 +20,7 @@ from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
 from meshnode.models.middleware.redaction import with_redaction
 from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
-from meshnode.models.providers import HealthCheckable, provider_of
+from meshnode.models.providers import health_check_of, provider_of
 from meshnode.models.request_types import UNMETERED, Answer, Backend, BackendMiddleware, Call, Usage
 from meshnode.models.routing.advertisements import Offer, OfferState, fingerprint, next_version
 from meshnode.models.routing.stored_responses import IssuedIds
@@ -176,12 +176,12 @@ class Endpoint:
             self._probe_task = asyncio.get_running_loop().create_task(self._probe())
 
     async def _probe(self) -> None:
-        checkable = self._provider if isinstance(self._provider, HealthCheckable) else None
-        pause_s = MAX_PROBE_DELAY_S if checkable is None else PROBE_DELAY_S
+        is_reachable = health_check_of(self._provider)
+        pause_s = MAX_PROBE_DELAY_S if is_reachable is None else PROBE_DELAY_S
         while self._breaker.is_open:
             await asyncio.sleep(pause_s)
             pause_s = backoff_delay(pause_s, MAX_PROBE_DELAY_S)
-            if checkable is None or await checkable.is_there():
+            if is_reachable is None or await is_reachable():
                 self._breaker.half_open()
                 self.statistics.changed()
 

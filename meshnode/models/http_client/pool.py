@@ -65,7 +65,7 @@ class HttpConnectionPool:
         """Send a GET request; redirects are not followed. Raises the same errors as `post`."""
         return await self._request("GET", path, {**_HEADERS, **(headers or {})}, b"")
 
-    async def is_there(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Probe the server with a free request; any status below 500 counts as healthy, as does 501 (no such route)."""
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):

@@ -12,7 +12,7 @@ A provider that sets `extended_chat = True` receives the chat extensions describ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from importlib.metadata import entry_points
 from typing import Protocol, TypeAlias, runtime_checkable
 
@@ -56,9 +56,14 @@ class Provider(Protocol):
 class HealthCheckable(Protocol):
     """A provider with a free health check. Other providers are probed with occasional real requests."""
 
-    async def is_there(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Return whether the server responds. Never raises."""
         ...
+
+
+def health_check_of(provider: Provider) -> Callable[[], Awaitable[bool]] | None:
+    """Return the health check of a `HealthCheckable` provider. Plugins for earlier releases call it `is_there`."""
+    return getattr(provider, "is_there", None) or getattr(provider, "is_reachable", None)
 
 
 ProviderFactory: TypeAlias = Callable[[ModelSettings, str | None], Provider]

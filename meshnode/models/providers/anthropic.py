@@ -56,9 +56,9 @@ class Anthropic:
         """Unsupported, and never called because `forms` excludes embeddings."""
         raise NotImplementedError
 
-    async def is_there(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Return whether the server responds."""
-        return await self._server.is_there()
+        return await self._server.is_reachable()
 
     async def aclose(self) -> None:
         """Close all connections."""

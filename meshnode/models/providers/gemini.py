@@ -69,9 +69,9 @@ class Gemini:
         result = from_embeddings(object_of(answer.body or b""), model, request.get("encoding_format"))
         return Answer(answer.status, encode(result), headers=answer.headers, usage=answer.usage)
 
-    async def is_there(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Return whether the server responds."""
-        return await self._server.is_there()
+        return await self._server.is_reachable()
 
     async def aclose(self) -> None:
         """Close all connections."""

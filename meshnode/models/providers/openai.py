@@ -66,9 +66,9 @@ class OpenAI:
         """Return embeddings for the input texts."""
         return await self.generate(call)
 
-    async def is_there(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Return whether the server responds."""
-        return await self._server.is_there()
+        return await self._server.is_reachable()
 
     async def aclose(self) -> None:
         """Close all connections."""

@@ -52,7 +52,7 @@ from meshnode.state.replication.messages import Outcome, Proposed
 from meshnode.state.replication.proposal_outcomes import to_outcome
 from meshnode.state.replication.write_submission import WriteSubmitter
 
-log = structlog.get_logger("meshnode.homes")
+log = structlog.get_logger("meshnode.state_log")
 
 
 SNAPSHOT_EVERY = 5_000  # take a snapshot after this many entries

@@ -26,7 +26,7 @@ from meshnode.mesh import Mesh
 from meshnode.state.replication.change_feed import BEAT_S, OWN_PAUSE_S
 from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, FollowerPosition, Replicas
 
-log = structlog.get_logger("meshnode.following")
+log = structlog.get_logger("meshnode.change_feed")
 
 MAX_LOCAL_ENTRIES = 2_000  # local entries buffered until their predecessors arrive
 MAX_LOCAL_BYTES = 8 << 20  # size limit of that buffer; an entry may hold many writes

@@ -19,7 +19,7 @@ from meshnode.state.replication.replica import Replica
 from meshnode.state.replication.steadiness import can_take_over
 from meshnode.state.replication.voter_manager import VoterManager
 
-log = structlog.get_logger("meshnode.placing")
+log = structlog.get_logger("meshnode.voters")
 
 HANDOVER_S = 2.0
 _POLL_S = 0.05

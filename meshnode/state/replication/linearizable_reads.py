@@ -22,7 +22,7 @@ from consensus.raft.lineage import Position
 from meshnode.errors import Closed, MeshError, NoLeader
 from meshnode.state.replication.messages import SUBMIT, SendOneWay, Submit, Submitted
 
-log = structlog.get_logger("meshnode.reading")
+log = structlog.get_logger("meshnode.reads")
 
 PAUSE_S = 0.02
 ROUNDS = 2  # maximum rounds in flight

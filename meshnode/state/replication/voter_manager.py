@@ -19,7 +19,7 @@ from meshnode.state.replication.replica import TICK_S, Replica
 from meshnode.state.replication.steadiness import best_rank, keeps_vote, rank
 from meshnode.state.replication.voter_policy import next_configuration
 
-log = structlog.get_logger("meshnode.placing")
+log = structlog.get_logger("meshnode.voters")
 
 RECONCILE_INTERVAL_S = 0.25
 IDLE_INTERVAL_S = 1.0  # idle interval, cut short by a membership change

@@ -13,7 +13,7 @@ from meshnode.workers.deploy.receiver import open_app_store
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.shipping")
+log = structlog.get_logger("meshnode.deploy")
 
 
 class PendingApp(App):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 NOT_ACCEPTING = "this host accepts no apps; start it with --accept-apps DIR --app app:app to allow it"
 
-log = structlog.get_logger("meshnode.shipping")
+log = structlog.get_logger("meshnode.deploy")
 
 
 class DeployStatus(msgspec.Struct, array_like=True, frozen=True):

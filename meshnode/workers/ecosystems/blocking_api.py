@@ -20,9 +20,11 @@ class BlockingEcosystems:
         """Call an ecosystem, or any other program, once, and return its outputs; see `Ecosystems.call`."""
         return self._run(self._ecosystems.call(name, inputs, timeout_s=timeout_s))
 
-    def look(self) -> list[dict[str, Any]]:
+    def status(self) -> list[dict[str, Any]]:
         """Return the status of each role on each live node."""
-        return self._run(self._ecosystems.look())
+        return self._run(self._ecosystems.status())
+
+    look = status  # its name in earlier releases
 
     def restart(self, path: str, *, node: str | None = None) -> dict[str, list[str]]:
         """Restart a role or an ecosystem, and return the restarted roles by node."""

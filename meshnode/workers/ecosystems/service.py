@@ -126,12 +126,14 @@ class Ecosystems:
         with within(self._spans, f"call {name}"):
             return await run_program(self._mesh, name, inputs, timeout_s=timeout_s)
 
-    async def look(self) -> list[dict[str, Any]]:
+    async def status(self) -> list[dict[str, Any]]:
         """Return the status of each role on each live node that responds in time."""
         names = {one.node_id: one.name for one in self._mesh.members() if one.state == "alive" and one.role == "node"}
         statuses = (await request_all(self._mesh, names, GetRoleStatus(), timeout_s=STATUS_TIMEOUT_S)).replies
         found = [{"node": names[peer], "node_id": peer, **role} for peer, roles in statuses.items() for role in roles]
         return sorted(found, key=lambda one: (one["role"].partition(".")[0], one["node"]))
+
+    look = status  # its name in earlier releases
 
     async def restart(self, path: str, *, node: str | None = None) -> dict[str, list[str]]:
         """Restart a role ("inference.cache") or an ecosystem on one or all nodes. Return the restarted roles by node.

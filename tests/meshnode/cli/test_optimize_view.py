@@ -7,7 +7,7 @@ from rich.console import Console
 
 from meshnode.cli.optimize.view import render
 from meshnode.optimization.instruction_diff import diff_instructions
-from meshnode.optimization.results import OptimisationProgress, TrialProgress
+from meshnode.optimization.results import OptimizationProgress, TrialProgress
 from meshnode.optimization.search_space import Candidate
 
 
@@ -25,7 +25,7 @@ def progress_of(count, instructions="Answer in full.", **fields):
     ]
     diffs = diff_instructions({"instructions": "Answer briefly."}, Candidate({"instructions": instructions}))
     figures = {"done": count - 1, "budget": count, "best": 1, "score": 70, "base_score": 50, "evaluated": 9}
-    return msgspec.to_builtins(OptimisationProgress(**figures, seconds=3, trials=trials, instruction_diffs=diffs))
+    return msgspec.to_builtins(OptimizationProgress(**figures, seconds=3, trials=trials, instruction_diffs=diffs))
 
 
 def test_every_part_fits_a_small_terminal():

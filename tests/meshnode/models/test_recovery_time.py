@@ -73,7 +73,7 @@ class Server:
 
 
 class ServerWithHealthCheck(Server):
-    async def is_there(self) -> bool:
+    async def is_reachable(self) -> bool:
         return self.fault not in ("down", "500")
 
 

@@ -13,7 +13,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.optimization.optimizer import optimize
-from meshnode.optimization.results import OptimisationResult
+from meshnode.optimization.results import OptimizationResult
 from meshnode.programs.tasks.result import Scores
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client
 from tests.simulation.replication.loop import VirtualLoop, run
@@ -44,14 +44,14 @@ class Chance:
         details = None if is_right else Scores(feedback=f"{n} is wrong")
         return TaskReply(pack({"n": n}), float(is_right), seconds=seconds, scores=details)
 
-    async def optimize(self, skills: Any, size: int, **options: Any) -> OptimisationResult:
+    async def optimize(self, skills: Any, size: int, **options: Any) -> OptimizationResult:
         node = Node("n", {"qa": lambda inputs: inputs}, self.slots)
         node.answer = self.answer
         mesh, examples = as_mesh(MeshStandIn(client(), node)), [{"n": n} for n in range(size)]
         options = {"variables": {"skill": list(skills)}, "max_demos": 0, "max_trials": 100, **options}
         return await optimize(mesh, "qa", examples, distributed=True, **options)
 
-    def simulate(self, skills: Any, size: int, **options: Any) -> OptimisationResult:
+    def simulate(self, skills: Any, size: int, **options: Any) -> OptimizationResult:
         """Optimise in virtual time."""
         results = []
 

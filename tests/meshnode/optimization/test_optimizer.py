@@ -14,7 +14,7 @@ from meshnode.optimization import registry
 from meshnode.optimization.history import load_trials
 from meshnode.optimization.optimizer import optimize
 from meshnode.optimization.rate_limiter import RunRateLimiter
-from meshnode.optimization.results import OptimisationResult
+from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.search_space import Range, domains
 from meshnode.optimization.strategies import RandomSearch
 from meshnode.programs.state_validation import TAKES_NONE
@@ -24,7 +24,7 @@ from tests.meshnode.evaluation.mesh import as_mesh
 from tests.meshnode.optimization.nearest import Program, examples, mesh_with
 
 
-async def improve(program: Program, **options: Any) -> OptimisationResult:
+async def improve(program: Program, **options: Any) -> OptimizationResult:
     arguments = {"strategy": "random", "budget": 12, "max_demos": 6, "distributed": True, **options}
     return await optimize(as_mesh(mesh_with(program)), "qa", examples(), **arguments)
 

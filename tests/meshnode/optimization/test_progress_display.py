@@ -10,7 +10,7 @@ import pytest
 import meshnode
 from meshnode.evaluation.results import Progress
 from meshnode.optimization.progress_display import describe
-from meshnode.optimization.results import OptimisationProgress
+from meshnode.optimization.results import OptimizationProgress
 from tests.meshnode.evaluation.mesh import as_mesh, double, examples, mesh_of
 
 
@@ -22,8 +22,8 @@ def progress(done: int, **overrides: Any) -> Progress:
     return Progress(done=done, **{**defaults, **overrides})
 
 
-def optimising(done: int) -> OptimisationProgress:
-    return OptimisationProgress(done=done, budget=20, best=3, score=80, base_score=50.5, evaluated=120, seconds=9)
+def optimising(done: int) -> OptimizationProgress:
+    return OptimizationProgress(done=done, budget=20, best=3, score=80, base_score=50.5, evaluated=120, seconds=9)
 
 
 class Terminal(io.StringIO):
