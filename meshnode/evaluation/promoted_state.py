@@ -46,12 +46,6 @@ def retained_promotions(state: State, program: str) -> list[Promotion]:
     return [*map(_decoded, reversed(state.machine.promotions.of(program).versions)), AS_BUILT]
 
 
-def version_of_state(state: State, program: str, given: bytes | None) -> int | None:
-    """Return the number of the retained version with exactly this state, if any."""
-    digest = digest_of(given or EMPTY)
-    return next((one.number for one in state.machine.promotions.of(program).versions if one.digest == digest), None)
-
-
 async def current_promotion(mesh: Mesh, program: str) -> Promotion:
     """Return a program's version in the local replica. Raises NoLeader if the shared state is unknown."""
     freshness = mesh.state.freshness

@@ -6,7 +6,7 @@
     parts         the stored form of a job          reader       reads it from any copy
     log           the bounded, redacted output      files        result files
     job_secrets   encryption at rest                attempt      the interface of the recording gateway
-    slots         a host's queue                    workspace    an attempt's folders and variables
+    reuse         an earlier job's responses        workspace    an attempt's folders and variables
     startup       code that runs inside the job     evaluations  the DSPy scores that it reports
 
 Ownership, fencing and copies are those of `meshnode.detached`. A job's rows are its recorded model responses.

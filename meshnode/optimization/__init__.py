@@ -9,7 +9,6 @@
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
     held_out, reserve        the test split and its score; the part of a dollar budget that is kept for them
-    rate_limiter             limits program runs per second across all candidates
     history, autosave        persist every trial and finished example
     optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 

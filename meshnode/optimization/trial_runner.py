@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import heapq
 import math
@@ -13,6 +14,7 @@ import msgspec
 
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Settings
@@ -22,7 +24,6 @@ from meshnode.evaluation.results import Row, Spent, percent, plain
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
-from meshnode.optimization.rate_limiter import RunRateLimiter
 from meshnode.optimization.request import OptimisationRequest
 from meshnode.optimization.results import merge_failures
 from meshnode.optimization.search_space import Candidate, State, Trial
@@ -30,6 +31,30 @@ from meshnode.programs.state_validation import MODEL, split_model
 
 MAX_FEEDBACK, FEEDBACK_CHARACTERS = 16, 500  # per trial, and per example
 HEDGE_SAMPLES = 4  # a batch can be as small as 8 examples
+
+
+class RunRateLimiter:
+    """Await an instance before each send: any `n` sends span at least `(n - 1) / rate` seconds.
+
+    Only sends are spaced, retries included. A node may still run queued tasks in a burst, for example after building a
+    program. Raises InvalidInput unless `rate` (runs per second) is positive.
+    """
+
+    def __init__(self, rate: float) -> None:
+        if not rate > 0:
+            raise InvalidInput(f"rate must be above 0 program runs a second, not {rate}")
+        self._gap_s = 1.0 / rate
+        self._next_at = -math.inf
+        self._turn = asyncio.Lock()  # first come, first served
+
+    async def __call__(self) -> None:
+        """Wait for the next turn."""
+        loop = asyncio.get_running_loop()
+        async with self._turn:
+            while (wait_s := self._next_at - loop.time()) > 0:  # noqa: ASYNC110 - timers can fire one tick early
+                await asyncio.sleep(wait_s)
+            # Measure from the actual send time, so that a delay is not followed by a burst.
+            self._next_at = loop.time() + self._gap_s
 
 
 class TrialRunner:

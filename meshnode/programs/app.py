@@ -24,24 +24,19 @@ An `App` holds only declarations. Workers import it by its `location`; calls car
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import importlib
-import importlib.util
 import inspect
 import os
 import re
-import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from types import MappingProxyType, ModuleType
+from types import MappingProxyType
 from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
-from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError
-from meshnode.programs.import_guard import loading_files
+from meshnode.programs.app_import import ignore_signal_handlers, load_module
 from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
 from meshnode.programs.roles import Ecosystem, Group, builders_of, group_of, leaves
 from meshnode.programs.tasks.timeouts import ProgramTimeouts
@@ -55,9 +50,6 @@ Keeps: TypeAlias = Literal["nothing", "caller", "worker"]
 KEEPS: tuple[Keeps, ...] = get_args(Keeps)
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,127}")
-#: The module name of `__main__` when a worker reimports it. As with multiprocessing, the block under `if __name__ ==
-#: "__main__":` does not run again.
-MAIN_AGAIN = "__meshnode_main__"
 _SHAPES = {
     "program": "no arguments: it is a builder, called once in each worker, that returns the program",
     "lm": "no arguments: it is a builder, called once in each worker, that returns the model",
@@ -356,7 +348,7 @@ def load_app(location: str, folder: Path | None = None) -> App:
     directory = str(folder or os.getcwd())
     if directory not in sys.path:
         sys.path.insert(0, directory)
-    module = _load_module(location, module_name, folder)
+    module = load_module(location, module_name, folder)
     found: Any = module
     for part in attribute.split("."):
         if not hasattr(found, part):
@@ -406,7 +398,7 @@ def _load_in_thread(location: str, folder: Path | None) -> Future[App]:
         own = asyncio.new_event_loop()
         asyncio.set_event_loop(own)  # like the main thread, for `get_event_loop()` and `nest_asyncio.apply()`
         try:
-            with _ignore_signal_handlers():
+            with ignore_signal_handlers():
                 app = load_app(location, folder)
         except BaseException as error:
             loaded.set_exception(error)
@@ -418,67 +410,6 @@ def _load_in_thread(location: str, folder: Path | None) -> Future[App]:
     loaded.set_running_or_notify_cancel()  # an import cannot be cancelled
     threading.Thread(target=load, name="load-app", daemon=False).start()  # app threads inherit daemon=False
     return loaded
-
-
-@contextlib.contextmanager
-def _ignore_signal_handlers() -> Iterator[None]:
-    """Ignore attempts to set signal handlers in this thread.
-
-    Python forbids that outside the main thread, and the node installs its own.
-    """
-    thread, real = threading.get_ident(), signal.signal
-
-    def set_handler(number: Any, handler: Any) -> Any:
-        return signal.getsignal(number) if threading.get_ident() == thread else real(number, handler)
-
-    module: Any = signal
-    module.signal = set_handler
-    try:
-        yield
-    finally:
-        module.signal = real
-
-
-def _load_module(location: str, name: str, folder: Path | None) -> ModuleType:
-    # Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code. Write none.
-    previous, sys.dont_write_bytecode = sys.dont_write_bytecode, True
-    try:
-        if name.endswith(".py"):
-            return _load_file(location, Path(folder or "", name))
-        return importlib.import_module(name)
-    except AppError as error:
-        # Raised by a declaration in the user's own module.
-        raise AppError(f"app {location!r}: {error}{_at(error)}") from None
-    except BaseException as error:  # exit() as well, and whatever else a module may raise
-        if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
-            where = folder or os.getcwd()
-            raise AppError(f"app {location!r}: there is no module {name!r} here ({where}) or installed") from None
-        raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}") from error
-    finally:
-        sys.dont_write_bytecode = previous
-
-
-def _load_file(location: str, path: Path) -> ModuleType:
-    if not path.is_file():
-        raise AppError(f"app {location!r}: there is no file {path}")
-    directory = str(path.resolve().parent)
-    if directory not in sys.path:
-        sys.path.insert(0, directory)
-    spec = importlib.util.spec_from_file_location(MAIN_AGAIN, path)
-    assert spec is not None and spec.loader is not None, "a .py file must have a loader"  # noqa: PT018 - for mypy
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[MAIN_AGAIN] = module
-    loading_files.append(str(path))
-    try:
-        spec.loader.exec_module(module)
-    finally:
-        loading_files.pop()
-    return module
-
-
-def _at(error: BaseException) -> str:
-    place = error_location(error)
-    return f" ({place})" if place else ""
 
 
 def _source_location(value: Any) -> str:

@@ -3,7 +3,7 @@
     protocol             Task, and the messages between pool and worker
     assignment           pure scheduling: placement, retries, isolation of crash suspects
     pool                 sends tasks, returns results, drains
-    supervisor           starts, monitors, replaces and reloads workers
+    supervisor           starts, monitors, replaces and reloads workers; `supervised_worker` is its record of one
     timeout_enforcement  interrupts or kills blocked workers
     hosts, process_host  workers as threads, or as processes behind a local ZeroMQ socket
     runner               runs programs, metrics and tools inside a worker

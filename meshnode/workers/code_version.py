@@ -19,7 +19,7 @@ from functools import cache, lru_cache
 from pathlib import Path
 from types import ModuleType
 
-from meshnode.programs.app import MAIN_AGAIN
+from meshnode.programs.app_import import MAIN_AGAIN
 
 _OWN_PACKAGES = ("meshnode", "channels", "consensus", "__main__")  # the last is the worker's own module
 _INSTALLED = {"site-packages", "dist-packages"}

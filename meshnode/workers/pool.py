@@ -56,7 +56,8 @@ from meshnode.workers.protocol import (
     Variables,
     WorkerModelUsage,
 )
-from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
+from meshnode.workers.supervised_worker import SupervisedWorker
+from meshnode.workers.supervisor import WorkerSupervisor
 from meshnode.workers.timeout_enforcement import TimeoutEnforcer
 from meshnode.workers.tool_calls import OnToolCall, ToolCalls, tool_error
 from meshnode.workers.user_slots import UserSlots

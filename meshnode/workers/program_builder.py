@@ -9,8 +9,9 @@ from __future__ import annotations
 import inspect
 import json
 import threading
+import types
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -23,10 +24,9 @@ from meshnode.programs.adapters import adapter_for, is_worker_process
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
-from meshnode.programs.referenced_globals import ReferencedGlobals
+from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
 from meshnode.recovery import Reason
-from meshnode.workers.budget_gaps import budget_gaps_of
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
@@ -34,6 +34,7 @@ from meshnode.workers.threads import Interrupted
 _Declared: TypeAlias = tuple[Callable[[], Any] | None, Callable[[], Any] | None]
 
 MAX_STATES = 64  # size of the LRU cache of built programs
+_CLIENT_LIBRARIES = frozenset({"openai", "anthropic", "litellm", "langchain_openai", "langchain_anthropic"})
 
 
 class Program:
@@ -281,3 +282,25 @@ def _invoker(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any,
     if len(required) >= 2:
         return lambda function, inputs, session: function(inputs, session)
     return lambda function, inputs, _session: function(inputs)
+
+
+def budget_gaps_of(program: Any, builder: Callable[[], Any]) -> list[str]:
+    """Return each gap as a noun phrase with its remedy. An adapted program adds its own through `budget_gaps()`."""
+    used = set(_names_used_by(builder))
+    gaps = [
+        f"requests that the program sends with the {library} library, unless they go to the gateway; use session.models"
+        for library in sorted(used & _CLIENT_LIBRARIES)
+    ]
+    if "Embedder" in used:
+        gaps.append("a dspy.Embedder that calls its provider; use session.models.embed")
+    return [*getattr(program, "budget_gaps", list)(), *gaps]
+
+
+def _names_used_by(builder: Callable[[], Any]) -> Iterator[str]:
+    """Yield the names in the code that a builder reaches, and the packages of the globals among them."""
+    for function in ReferencedGlobals(builder).functions:
+        for name in names_in(function.__code__):
+            yield name
+            if (value := function.__globals__.get(name)) is not None:
+                module = value.__name__ if isinstance(value, types.ModuleType) else getattr(value, "__module__", "")
+                yield str(module).partition(".")[0]

@@ -13,19 +13,18 @@ At startup and on reload, no new worker takes a task until all have loaded the a
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Protocol
 
 import structlog
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import AppError, MeshError
-from meshnode.workers.hosts import Host, Worker
+from meshnode.workers.hosts import Host
 from meshnode.workers.jobs import Limits
 from meshnode.workers.process_stats import free_bytes
 from meshnode.workers.protocol import Ping, Ready, Stop
+from meshnode.workers.supervised_worker import SupervisedWorker, WorkerPosition
 
 log = structlog.get_logger("meshnode.workers")
 
@@ -38,70 +37,6 @@ LOADING_SHARE = 0.1  # maximum fraction of time spent on retries in a crash loop
 RENEWALS = 3
 STUCK_S = 5.0  # how long a run that can't be stopped may hold its slot before its worker is replaced
 STOP_S = 1.0
-
-
-@dataclass(slots=True, eq=False)
-class WorkerPosition:
-    """A position in the pool, filled by successive workers.
-
-    worker: the latest one. failures: consecutive idle exits or failed starts. start_error: why it last failed.
-    """
-
-    number: int
-    worker: str = ""
-    failures: int = 0
-    start_error: str = ""
-    gave_up: str = ""  # the error, while in a crash loop
-    retry: asyncio.TimerHandle | None = None
-
-
-@dataclass(slots=True, eq=False)
-class SupervisedWorker:
-    """A worker and its supervision state."""
-
-    place: WorkerPosition
-    worker: Worker
-    ready: asyncio.Future[Ready]
-    started_at: float
-    last_contact_at: float
-    pinged_at: float = -math.inf
-    disturbed_at: float | None = None  # time of the first unanswered interrupt
-    cpu_ticks: int = -1
-    serving: bool = False  # handed to the pool
-    retiring: bool = False
-    stuck: set[int] = field(default_factory=set)  # its jobs that can't be stopped
-    stuck_at: float = 0.0  # when the first job got stuck
-    built: set[tuple[str, bytes | None]] = field(default_factory=set)  # programs it has run, with their states
-    kill_reason: str = ""  # why we killed it
-    innocent: frozenset[int] | None = None  # jobs known not to have caused the kill
-
-    @property
-    def name(self) -> str:
-        """The worker's name, unique in its pool."""
-        return self.worker.name
-
-    @property
-    def version(self) -> str:
-        """The loaded app version; empty if unknown."""
-        return self.ready.result().version if self.is_up else ""
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the worker has loaded the app."""
-        return self.ready.done() and not self.ready.cancelled() and self.ready.exception() is None
-
-    def describe(self, busy: int | None, now: float) -> dict[str, Any]:
-        """Return the worker's status. busy: the number of its tasks; None if it is not assigned any yet."""
-        stats = self.worker.read_stats()
-        return {
-            "name": self.name,
-            "pid": self.worker.pid,
-            "state": "retiring" if self.retiring else "ready" if busy is not None else "starting",
-            "busy": busy or 0,
-            "rss_bytes": stats.rss_bytes if stats is not None else None,
-            "age_s": round(now - self.started_at, 3),
-            "silent_s": round(now - self.last_contact_at, 3),
-        }
 
 
 class PoolCallbacks(Protocol):

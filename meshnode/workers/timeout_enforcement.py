@@ -18,7 +18,8 @@ from meshnode.workers.assignment import Assignment
 from meshnode.workers.jobs import Job
 from meshnode.workers.process_stats import read_jobs
 from meshnode.workers.protocol import Extend, RunTool
-from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
+from meshnode.workers.supervised_worker import SupervisedWorker
+from meshnode.workers.supervisor import WorkerSupervisor
 
 MIN_TICKS = 3
 KILL_AFTER_S = 2.0  # how long an interrupted worker may stay silent

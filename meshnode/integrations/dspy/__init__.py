@@ -8,8 +8,9 @@
     lm_serialization     serializes model names and sampling settings, never endpoints or API keys
     failures             re-raises exceptions at the caller with their type
     callback_events      records callback events on a node and replays them at the caller
-    worker               runs a call on a node and records trace, usage and history
-    proxy, link          intercept a forward, send it and replay the result
+    worker, recording    run a call on a node, and record its trace, usage and history
+    proxy, link          intercept a forward and send it
+    forward_result       decodes the reply and replays its effects
     forward_scheduler    picks a node for each call
     journal              persists finished calls for resuming
     consensus, demos     DemoConsensus and its worker side

@@ -16,7 +16,8 @@ import dspy
 import structlog
 
 from meshnode.errors import AppError
-from meshnode.integrations.dspy.worker import MetricsUsageTracker, models_of
+from meshnode.integrations.dspy.recording import MetricsUsageTracker
+from meshnode.integrations.dspy.worker import models_of
 from meshnode.programs.app import App
 from meshnode.programs.referenced_globals import ReferencedGlobals
 

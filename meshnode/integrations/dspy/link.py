@@ -12,13 +12,11 @@ DSPy therefore never sees an infrastructure failure, which it would score agains
 from __future__ import annotations
 
 import asyncio
-import copy
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -32,29 +30,24 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.integrations.dspy import callback_events, failures, lm_serialization, program_attributes, state
-from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
+from meshnode.integrations.dspy.codec import Classes, NotSerializable, encode
+from meshnode.integrations.dspy.forward_result import (
+    ForwardResult,
+    read,
+)
 from meshnode.integrations.dspy.forward_scheduler import NO_HEDGING, ForwardScheduler
 from meshnode.integrations.dspy.journal import ForwardJournal, key_of
+from meshnode.integrations.dspy.recording import Recording
 from meshnode.integrations.dspy.settings import describe as describe_settings
-from meshnode.integrations.dspy.signatures import signature_from_data
 from meshnode.integrations.dspy.structure import (
     classes_of,
     digest,
-    held_models,
     named_predictors,
     plain_attributes,
     submodules,
     tools_of,
 )
-from meshnode.integrations.dspy.worker import (
-    CALL,
-    REPLY,
-    Recording,
-    allow_app_types,
-    check_privileged,
-    keeps_of,
-    models_of,
-)
+from meshnode.integrations.dspy.worker import CALL, REPLY, allow_app_types, check_privileged, keeps_of, models_of
 from meshnode.mesh import Mesh
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built
@@ -269,12 +262,12 @@ class Link:
 
     def _run_locally(
         self, module: Any, run: Callable[[], Any], key: bytes | None
-    ) -> tuple[dict[str, Any] | None, _ForwardResult]:
+    ) -> tuple[dict[str, Any] | None, ForwardResult]:
         """Run the call in this thread, and also build a reply if it will be journalled."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
-                return None, _ForwardResult([], [], [], run(), None)
+                return None, ForwardResult([], [], [], run(), None)
         recording = Recording(module, classes_of(module))
         with self._model_here(), recording.context({}):
             try:
@@ -285,12 +278,12 @@ class Link:
 
     async def _run_locally_async(
         self, module: Any, run: Awaitable[Any], key: bytes | None
-    ) -> tuple[dict[str, Any] | None, _ForwardResult]:
+    ) -> tuple[dict[str, Any] | None, ForwardResult]:
         """The async version of `_run_locally`."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
-                return None, _ForwardResult([], [], [], await run, None)
+                return None, ForwardResult([], [], [], await run, None)
         recording = Recording(module, classes_of(module))
         with self._model_here(), recording.context({}):
             try:
@@ -322,7 +315,7 @@ class Link:
         key = self.journal.occurrence(key_of(*prepared))
         return key, self.journal.find(key)
 
-    def _read(self, name: str, module: Any, reply: Mapping[str, Any]) -> _ForwardResult | None:
+    def _read(self, name: str, module: Any, reply: Mapping[str, Any]) -> ForwardResult | None:
         """Decode a reply, or return None if the call must run locally.
 
         That happens if the reply is malformed, which is not the program's fault, or if the nodes' model failed and this
@@ -347,7 +340,7 @@ class Link:
         builder = None if self._app is None else self._app.programs.get(name)
         return () if builder is None else (builder.__module__,)
 
-    def _finish(self, module: Any, reply: Mapping[str, Any] | None, done: _ForwardResult, key: bytes | None) -> Any:
+    def _finish(self, module: Any, reply: Mapping[str, Any] | None, done: ForwardResult, key: bytes | None) -> Any:
         if key is not None and self.journal is not None and reply is not None and done.error is None:
             self.journal.keep(key, reply)
         callback_events.replay(done.events, module, self._models or [])
@@ -395,55 +388,16 @@ class ProgramBaseline:
         self.program = program
 
 
-@dataclass
-class _ForwardResult:
-    """A completed forward call, deserialized into DSPy objects.
-
-    history: LM history entries, each with the modules that made the call. changes: serialized changes to the program.
-    """
-
-    trace: list[tuple[Any, Any, Any]]
-    usage: list[tuple[str, dict[str, Any]]]
-    history: list[tuple[dict[str, Any], list[Any]]]
-    prediction: Any
-    error: Exception | None
-    changes: Any = None
-    events: Sequence[Mapping[str, Any]] = ()
-
-    def replay(self, module: Any) -> None:
-        """Apply the trace, usage, history and attribute changes as a local run would have."""
-        if self.changes:
-            program_attributes.put_all(module, self.changes, classes_of(module))
-        trace = dspy.settings.trace
-        if trace is not None and dspy.settings.max_trace_size > 0:
-            for step in self.trace:
-                if len(trace) >= dspy.settings.max_trace_size:
-                    trace.pop(0)
-                trace.append(step)
-        if dspy.settings.usage_tracker is not None:
-            for model, entry in self.usage:
-                dspy.settings.usage_tracker.add_usage(model, entry)
-        if self.history and not dspy.settings.disable_history:
-            before = list(dspy.settings.caller_modules or [])
-            for entry, callers in self.history:
-                own = [part.lm for part in reversed([module, *callers]) if getattr(part, "lm", None)]
-                candidates = [*own, dspy.settings.lm, *held_models(module)]
-                named = [lm for lm in candidates if getattr(lm, "model", None) == entry.get("model")]
-                lm = next(iter(named or own), None)
-                with dspy.context(caller_modules=before + callers):
-                    dspy.BaseLM.update_history(lm or dspy.settings.lm or _NULL_HISTORY, {**entry, "response": None})
-
-
 def _was_rejected(error: TaskError) -> bool:
     """Return whether the node rejected the call before running it. Prediction errors come after the run."""
     has_run = error.code == Reason.BAD_PREDICTION if error.code else names_bad_prediction(error.message)
     return error.type == "InvalidInput" and not has_run
 
 
-def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, _ForwardResult]:
+def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, ForwardResult]:
     reply = recording.reply()
     # The recording captured the trace and usage, so replay them as for a remote run.
-    done = _ForwardResult(recording.trace, recording.usage, [], recording.prediction, recording.error)
+    done = ForwardResult(recording.trace, recording.usage, [], recording.prediction, recording.error)
     return (reply if "trace" in reply and "absent" not in reply else None), done
 
 
@@ -462,56 +416,6 @@ def wish_to_see_inside(module: Any) -> str | None:
 
 def _callbacks_of(part: Any) -> list[Any]:
     return list(getattr(part, "callbacks", None) or [])
-
-
-def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _ForwardResult:
-    """Decode a reply into DSPy objects bound to the module's predictors. A malformed reply may raise anything."""
-    classes = classes_of(module)
-    predictors = named_predictors(module)
-    signature_of = _signatures(module)
-
-    def decode_value(value: Any) -> Any:
-        return decode(value, classes, signature_of, strict=False)
-
-    trace = []
-    for name, like, inputs, outputs in reply["trace"]:
-        # A predictor created at run time must stay distinct from the program's own.
-        if name is not None:
-            predictor = predictors[name]
-        else:
-            predictor = copy.copy(predictors[like]) if type(like) is str else _new_predictor(like, classes)
-        trace.append((predictor, decode_value(inputs), decode_value(outputs)))
-    parts = submodules(module)
-    history = [(dict(entry), [parts[index] for index in indices[1:]]) for entry, indices in reply["history"]]
-    usage = [(str(model), dict(entry)) for model, entry in reply["usage"]]
-    error = None if reply["error"] is None else failures.rebuild(reply["error"], module, classes, near)
-    prediction = decode_value(reply["prediction"]) if reply["place"] is None else trace[reply["place"]][2]
-    return _ForwardResult(trace, usage, history, prediction, error, reply.get("changed"), reply.get("events", ()))
-
-
-def _new_predictor(signature: Any, classes: Classes) -> Any:
-    return dspy.Predict(signature_from_data(signature, classes))
-
-
-def _signatures(module: Any) -> Callable[[Any], Any]:
-    predictors = named_predictors(module)
-
-    def signature_of(name: Any) -> Any:
-        predictor = predictors.get(name)
-        return None if predictor is None else predictor.signature
-
-    return signature_of
-
-
-class _NullHistory:
-    """Discards history when the caller has no model."""
-
-    @property
-    def history(self) -> list[Any]:
-        return []
-
-
-_NULL_HISTORY = _NullHistory()
 
 
 # The name in earlier releases.

@@ -7,6 +7,8 @@ each use their own thread, so writing never blocks the event loop.
 from __future__ import annotations
 
 import asyncio
+import threading
+import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
@@ -15,12 +17,42 @@ from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.messages import Snapshot
 from consensus.raft.state import Stored
 from meshnode.core.host import failed_writes
-from meshnode.state.replication.commit_hint import CommitHint as CommitHint
-from meshnode.state.replication.commit_hint import CommitHintFile
+from meshnode.core.host.atomic_files import write_atomic
 from meshnode.state.wal import RaftStore, open_or_repair
 
 #: Called with None once a write is durable, or with the error if it failed.
 PersistCallback: TypeAlias = Callable[[Exception | None], None]
+#: The index and term of a committed entry.
+CommitHint: TypeAlias = tuple[int, int]
+
+
+class CommitHintFile:
+    """One line: index, term, and a checksum that also covers the mesh id."""
+
+    def __init__(self, directory: Path, mesh_id: str) -> None:
+        self._path = directory / "commit-hint"
+        self._mesh_id = mesh_id
+        self._lock = threading.Lock()  # the last write at shutdown must not overtake one that is in progress
+
+    def read(self) -> CommitHint | None:
+        """Return the hint; None if it is missing, damaged, or belongs to another mesh."""
+        try:
+            content = self._path.read_bytes()
+            index, term, _ = map(int, content.split())
+        except (OSError, ValueError):
+            return None
+        return (index, term) if content == self._encode(index, term) else None
+
+    def write(self, hint: CommitHint | None) -> None:
+        """Replace or remove the hint, without fsync. Raises OSError."""
+        with self._lock:
+            if hint is None:
+                self._path.unlink(missing_ok=True)
+            else:
+                write_atomic(self._path, self._encode(*hint), durable=False)
+
+    def _encode(self, index: int, term: int) -> bytes:
+        return b"%d %d %d\n" % (index, term, zlib.crc32(f"{self._mesh_id} {index} {term}".encode()))
 
 
 class Store(Protocol):

@@ -18,7 +18,8 @@ from types import ModuleType
 
 import structlog
 
-from meshnode.programs.app import MAIN_AGAIN, App, load_app
+from meshnode.programs.app import App, load_app
+from meshnode.programs.app_import import MAIN_AGAIN
 from meshnode.workers.code_version import is_user_code, loaded_version, source_of
 
 log = structlog.get_logger("meshnode")

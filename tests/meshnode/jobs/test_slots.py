@@ -1,4 +1,4 @@
-from meshnode.jobs.slots import RESERVED_S, WAITING_S, JobSlots
+from meshnode.jobs.host import RESERVED_S, WAITING_S, JobSlots
 
 
 def test_the_oldest_waiting_job_gets_a_free_slot():

@@ -13,10 +13,10 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.optimization import registry
 from meshnode.optimization.history import load_trials
 from meshnode.optimization.optimizer import optimize
-from meshnode.optimization.rate_limiter import RunRateLimiter
 from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.search_space import Range, domains
 from meshnode.optimization.strategies import RandomSearch
+from meshnode.optimization.trial_runner import RunRateLimiter
 from meshnode.programs.state_validation import TAKES_NONE
 from meshnode.programs.tasks.result import TaskError
 from meshnode.runs.store import open_runs

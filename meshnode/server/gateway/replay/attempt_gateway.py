@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, NoReturn
 
 import structlog
@@ -16,19 +17,20 @@ from starlette.types import Receive, Scope, Send
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.vendors import vendor_of
-from meshnode.errors import Closed, MeshError, StorageError, Unreachable
+from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, AttemptGateway, ReplayReport
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.json_bodies import encode, fields_of
+from meshnode.models.python_api import exception_for
 from meshnode.models.refused_runs import budget_error_on_hosts
 from meshnode.models.request_types import UNMETERED, Answer, Call, Form, Origin
+from meshnode.models.responses.verdicts import Verdict, verdict_of
 from meshnode.models.service import Models
 from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.app import ModelGateway, Offer
 from meshnode.server.gateway.authentication import GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused
-from meshnode.server.gateway.replay.failures import Remedy, diagnose
 from meshnode.server.gateway.replay.flights import Flight
 from meshnode.server.gateway.replay.journal import Journal
 from meshnode.server.gateway.replay.rows import RequestKey, RowCodec
@@ -45,6 +47,34 @@ CLAIM_S = 1.0  # how long a recorded response is left to its own caller
 DIVERGED_AFTER = 50  # new responses in a row while recorded ones are left
 MAX_RECENT = 4096
 MAX_BROKEN_STREAMS = 2  # restarts for one request, after which the script gets the error
+
+
+class Remedy(Enum):
+    """The handling of a failure."""
+
+    DELIVER = auto()  # the request is at fault, and the script gets the error
+    WAIT = auto()  # an outage, in which requests are free
+    PROBE = auto()  # a server error, which may be an outage or caused by this request
+    STOP = auto()  # the job cannot continue until somebody changes its budget or a price
+
+
+def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: bool) -> tuple[MeshError, Remedy]:
+    """Classify an error or an error response.
+
+    is_known_model: the model has been available to this job. is_own_key: the job supplied the provider key, so
+    nobody can replace it.
+    """
+    error = outcome if isinstance(outcome, MeshError) else exception_for(outcome, outcome.body or b"")
+    match verdict := verdict_of(outcome):
+        case Verdict.BUDGET:  # used up, or impossible to enforce without a price
+            return error if isinstance(error, BudgetUsedUp) else InvalidInput(str(error)), Remedy.STOP
+        case Verdict.MISSING if not is_known_model:
+            return error, Remedy.DELIVER
+        case Verdict.KEY_REJECTED if is_own_key:
+            return error, Remedy.DELIVER
+        case Verdict.FAILED:
+            return error, Remedy.PROBE
+    return error, Remedy.WAIT if verdict.is_outage else Remedy.DELIVER
 
 
 @dataclass

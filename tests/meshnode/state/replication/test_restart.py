@@ -17,8 +17,8 @@ from meshnode.cli.connection import http_client
 from meshnode.core import state_freshness
 from meshnode.core.serialization import pack
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.state.replication.commit_hint import CommitHintFile
 from meshnode.state.replication.restart import _enforced_state
+from meshnode.state.replication.store import CommitHintFile
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import PATIENCE_S, Nodes
 from tests.support.redis_server import RedisServer

@@ -1,0 +1,86 @@
+"""Imports the module that defines a user's app, and explains why that fails."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from meshnode.core.tracebacks import error_location, one_line
+from meshnode.errors import AppError
+from meshnode.programs.import_guard import loading_files
+from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
+
+#: The module name of `__main__` when a worker reimports it. As with multiprocessing, the block under `if __name__ ==
+#: "__main__":` does not run again.
+MAIN_AGAIN = "__meshnode_main__"
+
+
+@contextlib.contextmanager
+def ignore_signal_handlers() -> Iterator[None]:
+    """Ignore attempts to set signal handlers in this thread.
+
+    Python forbids that outside the main thread, and the node installs its own.
+    """
+    thread, real = threading.get_ident(), signal.signal
+
+    def set_handler(number: Any, handler: Any) -> Any:
+        return signal.getsignal(number) if threading.get_ident() == thread else real(number, handler)
+
+    module: Any = signal
+    module.signal = set_handler
+    try:
+        yield
+    finally:
+        module.signal = real
+
+
+def load_module(location: str, name: str, folder: Path | None) -> ModuleType:
+    """Import a module by name, or a file by path. `location` is for messages. Raises AppError."""
+    # Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code. Write none.
+    previous, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+    try:
+        if name.endswith(".py"):
+            return _load_file(location, Path(folder or "", name))
+        return importlib.import_module(name)
+    except AppError as error:
+        # Raised by a declaration in the user's own module.
+        raise AppError(f"app {location!r}: {error}{_at(error)}") from None
+    except BaseException as error:  # exit() as well, and whatever else a module may raise
+        if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
+            where = folder or os.getcwd()
+            raise AppError(f"app {location!r}: there is no module {name!r} here ({where}) or installed") from None
+        raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}") from error
+    finally:
+        sys.dont_write_bytecode = previous
+
+
+def _load_file(location: str, path: Path) -> ModuleType:
+    if not path.is_file():
+        raise AppError(f"app {location!r}: there is no file {path}")
+    directory = str(path.resolve().parent)
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
+    spec = importlib.util.spec_from_file_location(MAIN_AGAIN, path)
+    assert spec is not None and spec.loader is not None, "a .py file must have a loader"  # noqa: PT018 - for mypy
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[MAIN_AGAIN] = module
+    loading_files.append(str(path))
+    try:
+        spec.loader.exec_module(module)
+    finally:
+        loading_files.pop()
+    return module
+
+
+def _at(error: BaseException) -> str:
+    place = error_location(error)
+    return f" ({place})" if place else ""
