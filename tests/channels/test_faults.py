@@ -152,6 +152,8 @@ async def test_a_subscription_heals_after_its_message_was_lost(memory: Mesh) -> 
     await until(lambda: memory.network.lost > 0)
     memory.network.faults = Faults()
     await until(lambda: a["telemetry"].statistics()["subscribers"] == 1)
+    a["telemetry"].publish("t", b"after")
+    await until(lambda: received == [b"after"])
 
 
 async def test_real_time_keeps_order_and_drops_latecomers(memory: Mesh) -> None:

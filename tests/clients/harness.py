@@ -14,6 +14,7 @@ from typing import Any
 
 from meshnode import Config
 from meshnode.node.blocking_client import BlockingMesh
+from tests.support.internals import node_behind
 
 API_KEY = "made-up-key-for-the-client-tests-0123456789"
 #: The `api` setting, model name and served paths of each upstream protocol.
@@ -73,6 +74,6 @@ def gateway(models: dict[str, str], respond: Responder) -> Iterator[tuple[str, B
         }
         try:
             with BlockingMesh(Config(port=0, workers=0, models=settings, model_key_file=key_file)) as mesh:
-                yield "http://" + mesh._node.ready["http"].removeprefix("http://").rstrip("/"), mesh
+                yield "http://" + node_behind(mesh).ready["http"].removeprefix("http://").rstrip("/"), mesh
         finally:
             server.shutdown()

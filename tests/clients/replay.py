@@ -29,6 +29,7 @@ from meshnode.models.middleware.retry import ModelRetryPolicy
 from tests.clients import upstreams
 from tests.clients.harness import API_KEY, UPSTREAMS, gateway
 from tests.clients.sdk_schemas import validate
+from tests.support.internals import node_behind
 
 PATHS = {"chat": "chat/completions", "responses": "responses", "messages": "messages"}
 _SUFFIXES = {**{name: f"/{path}" for name, path in PATHS.items()}, "gemini": "enerateContent"}
@@ -200,7 +201,7 @@ class Replay:
 def main(folder: str) -> None:
     replay, totals = Replay(), defaultdict(Counter)
     with gateway({name: name for name in UPSTREAMS}, replay.respond) as (url, mesh):
-        mesh._node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=1)  # a recording never changes
+        node_behind(mesh).models._dispatcher.retry_policy = ModelRetryPolicy(attempts=1)  # a recording never changes
         replay.connect(url)
         for exchange in exchanges(Path(folder)):
             own, checks = exchange.protocol, []
@@ -218,7 +219,7 @@ def main(folder: str) -> None:
                 totals[check.__name__][outcome.partition(":")[0]] += 1
                 if outcome != "ok":
                     print(check.__name__, f"{own}->{target}", exchange.name, " ".join(outcome.split())[:300], sep="\t")
-                    for endpoint in mesh._node.models._endpoints.values():
+                    for endpoint in node_behind(mesh).models._endpoints.values():
                         endpoint.try_again()  # recorded failures must not open the circuit breaker
     for name, counts in totals.items():
         print(f"{name}: {counts.total()} checks, {dict(counts)}")

@@ -17,6 +17,7 @@ from meshnode.evaluation.scheduler import executor, node_tracker, row_limit
 from meshnode.programs.app import load_app
 from meshnode.programs.tasks.result import TaskReply
 from tests.meshnode.models.stub import Stub, completion, silence, whole
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 world = SimpleNamespace()  # the programs' own attributes would be copied for each call
@@ -263,7 +264,7 @@ async def test_rows_start_as_the_rate_limit_can_serve_them(nodes):
         await until(lambda: node.mesh.state.machine.ledger.rules("model m"))
         run = asyncio.ensure_future(node.evaluate("asks", ROWS, on_progress=world.progress.append))
         await until(lambda: len(world.progress) > 5)
-        assert 0 < node._parts.work.statistics()["busy"] < 20
+        assert 0 < components_of(node).work.statistics()["busy"] < 20
         run.cancel()
         await asyncio.wait([run])
 

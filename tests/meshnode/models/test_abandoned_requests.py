@@ -17,6 +17,7 @@ from meshnode.node import Node
 from meshnode.programs.app import load_app
 from meshnode.runs import load, newest
 from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write, completion, silence, whole
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 ROWS = [{"question": str(number), "answer": "hello"} for number in range(20)]
@@ -41,7 +42,7 @@ async def test_cancelled_evaluation_aborts_its_model_requests(program: str) -> N
         running.cancel()
         await asyncio.wait([running])
         await until(lambda: stub.in_flight == 0)
-        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        await until(lambda: components_of(one).work.statistics()["busy"] == 0)
         assert len(stub.asked) == 4
 
 
@@ -52,7 +53,7 @@ async def test_cancelled_tasks_do_not_degrade_model_health() -> None:
         await until(lambda: stub.in_flight == 4)
         running.cancel()
         await asyncio.wait([running])
-        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        await until(lambda: components_of(one).work.statistics()["busy"] == 0)
         assert one.health()["model"] == {"status": "off", "last_error": None, "models": []}
 
 
@@ -61,8 +62,8 @@ async def test_task_timeout_frees_a_worker_from_a_hung_server() -> None:
         with suppress(MeshTimeout):
             await one.evaluate("waits", ROWS[:1], metric="exact", task_timeout_s=1)
         await until(lambda: stub.in_flight == 0)
-        await until(lambda: one._parts.work.statistics()["busy"] == 0)
-        assert one._parts.work.statistics()["restarts"] == 0, "the worker did not need a restart"
+        await until(lambda: components_of(one).work.statistics()["busy"] == 0)
+        assert components_of(one).work.statistics()["restarts"] == 0, "the worker did not need a restart"
 
 
 async def test_no_spending_after_the_budget_is_exhausted() -> None:
@@ -74,7 +75,7 @@ async def test_no_spending_after_the_budget_is_exhausted() -> None:
         with pytest.raises(BudgetUsedUp):
             await one.evaluate("loops", ROWS, metric="exact", budget=0.5)
         paid = len(stub.asked)
-        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        await until(lambda: components_of(one).work.statistics()["busy"] == 0)
         assert len(stub.asked) == paid
 
 

@@ -14,6 +14,7 @@ import pytest
 import meshnode
 from channels.thread_priority import is_io_thread, threads
 from meshnode.core.runtime.loop_thread import LoopThread
+from tests.support.internals import run_on
 from tests.support.ports import silent_seed
 
 
@@ -72,7 +73,7 @@ def test_close_fails_pending_calls() -> None:
     def send_request(mesh: meshnode.BlockingMesh, pause_s: float) -> None:
         try:
             while True:
-                mesh._run(asyncio.sleep(pause_s))
+                run_on(mesh, asyncio.sleep(pause_s))
         except BaseException as error:
             ended.append(error)
 

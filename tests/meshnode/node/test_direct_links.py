@@ -18,6 +18,7 @@ from meshnode.node.direct_links import LinkNegotiator
 from meshnode.state.replication.messages import LocateLeader
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 
@@ -39,7 +40,7 @@ def echoing() -> meshnode.App:
 
 def channel_of(node: meshnode.Node) -> Router:
     """Return the channel that carries calls."""
-    return node._parts.channels["inference"]
+    return components_of(node).channels["inference"]
 
 
 def direct_links(*nodes: meshnode.Node) -> list[int]:
@@ -95,7 +96,7 @@ async def test_coordination_channel_gets_its_own_link(nodes: Nodes) -> None:
 
     while client.status()["channels"]["coordination"]["short_ways"] == 0:
         await send_requests(25)
-    line = client._parts.channels["coordination"].peers.get(server.node_id).direct_link._tcp
+    line = components_of(client).channels["coordination"].peers.get(server.node_id).direct_link._tcp
     before = line.count
     await send_requests(30)
     assert line.count >= before + 58  # there and back

@@ -11,6 +11,7 @@ import pytest
 from meshnode.core.node_identity import PEERS_FILE
 from meshnode.node import reconnect
 from tests.meshnode.nodes import Nodes, sees_voters
+from tests.support.internals import components_of
 from tests.support.ports import free_base
 from tests.support.waiting import until
 
@@ -44,7 +45,7 @@ async def test_a_restart_with_an_earlier_clock_updates_slots_and_models(
     async def start_box(places: int) -> None:
         models = {"small": {"base": "http://127.0.0.1:9/v1", "parallel": places}}
         box = await nodes.start("box", data_dir=tmp_path, voter="never", models=models, gossip_profile="lan")
-        box._parts.membership.set_load(places, 0)
+        components_of(box).membership.set_load(places, 0)
 
         def seen() -> tuple[int, list[int]]:
             member = server.directory.get(box.node_id)

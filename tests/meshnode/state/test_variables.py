@@ -10,6 +10,7 @@ from meshnode import App, Config, InvalidInput, Node
 from meshnode.state.variable_declarations import declare
 from meshnode.state.variables import Variables
 from tests.meshnode.instant_state import InstantState
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 
@@ -182,5 +183,5 @@ async def test_a_client_that_begins_a_mesh_keeps_its_variables_until_there_are_n
             assert await node.variables.get("temperature", consistency="linearizable") == 0.7
             await node.variables.set("temperature", 0.3)
             assert await client.variables.get("temperature", consistency="linearizable") == 0.3
-            await until(lambda: node._parts.replication.status().voters == (node.node_id,))
+            await until(lambda: components_of(node).replication.status().voters == (node.node_id,))
             assert await client.variables.get("temperature", consistency="linearizable") == 0.3

@@ -16,6 +16,7 @@ from meshnode.cluster.relay.routes import relay_of
 from meshnode.errors import ConfigError, JoinError
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
+from tests.support.internals import components_of
 from tests.support.relay import TcpRelay
 from tests.support.waiting import until
 
@@ -44,7 +45,7 @@ async def request(node: meshnode.Node, peer: meshnode.Node, channel: Any) -> Non
     async with asyncio.timeout(60):
         while True:
             try:
-                await node._parts.channels[channel].request(peer.node_id, "", b"", timeout_s=5)
+                await components_of(node).channels[channel].request(peer.node_id, "", b"", timeout_s=5)
             except meshnode.UnknownMethod:
                 return
             except (meshnode.Unreachable, meshnode.MeshTimeout):
@@ -127,7 +128,7 @@ async def test_a_member_reports_a_lost_relay_and_returns_after_being_declared_de
     server = await nodes.start("server")
     async with TcpRelay(server.ready["gossip"]) as forwarder:
         box = await nodes.start("box", outbound_only=True, seeds=[endpoint_of(forwarder)])
-        box._parts.network._uplink._candidates = lambda: [endpoint_of(forwarder)]  # loopback has no firewall
+        components_of(box).network._uplink._candidates = lambda: [endpoint_of(forwarder)]  # loopback has no firewall
         forwarder.cut()
         await until(lambda: server.directory.get(box.node_id).state == "dead", "the server to give up")
         await until(lambda: box.directory.get(server.node_id).state == "dead", "the box to give up")
@@ -144,7 +145,7 @@ async def test_a_failed_join_does_not_stop_a_member_from_reconnecting(nodes: Nod
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(ConnectionRefusedError):
-            await box._parts.network._uplink.attach(f"127.0.0.1:{closed.getsockname()[1]}")
+            await components_of(box).network._uplink.attach(f"127.0.0.1:{closed.getsockname()[1]}")
     await until(lambda: box.health()["network"]["status"] == "ok", "a new session")
     await request(server, box, "inference")
 

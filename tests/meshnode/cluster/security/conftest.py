@@ -12,6 +12,7 @@ import pytest
 from meshnode import App, Config, Node
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from tests.support.internals import components_of
 
 
 def new_key_file(path: Path) -> Path:
@@ -61,8 +62,7 @@ class Nodes:
 
 
 def membership(node: Node) -> Membership:
-    assert node._parts is not None
-    return node._parts.membership
+    return components_of(node).membership
 
 
 def statistics(node: Node) -> dict[str, Any]:

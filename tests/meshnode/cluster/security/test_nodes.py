@@ -25,13 +25,13 @@ from meshnode.core.node_identity import load_identity
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 from tests.meshnode.cluster.security.conftest import Nodes, membership, new_key_file, states, statistics
 from tests.meshnode.cluster.security.parts import certify, new_authority
+from tests.support.internals import components_of
 from tests.support.ports import free_base
 from tests.support.waiting import until
 
 
 def channel_statistics(node: Node) -> dict[str, Any]:
-    assert node._parts is not None
-    return dict(node._parts.channels.statistics().items())
+    return dict(components_of(node).channels.statistics().items())
 
 
 def links(node: Node) -> int:
@@ -130,7 +130,6 @@ async def test_outsiders_get_no_gossip_response(nodes: Nodes) -> None:
 async def test_outsiders_cannot_connect_to_a_channel(nodes: Nodes) -> None:
     """Covers plaintext, an unknown CURVE key, and knowing the node's public key."""
     a = await nodes.start("a")
-    assert a._parts is not None
     public, secret = zmq.curve_keypair()
     server = membership(a).record(a.node_id)
     assert server is not None
@@ -283,15 +282,14 @@ async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_onc
     (nodes.folder / "c" / CERTIFICATE_FILE).write_text(renewed.hex())
     c.reload_keys()
     await until(lambda: (found := membership(a).record(c.node_id)) and found.certificate == renewed)
-    assert a._parts is not None
-    assert a._parts.secured is not None
-    a._parts.secured.authority._clock = lambda: 4_050_000_000.0  # b's certificate has expired, c's has not
-    assert a._parts.secured.allowlist.review() == [b.node_id]
+    assert components_of(a).secured is not None
+    components_of(a).secured.authority._clock = lambda: 4_050_000_000.0  # b's certificate has expired, c's has not
+    assert components_of(a).secured.allowlist.review() == [b.node_id]
     with pytest.raises(MeshError):
         await a.call(b.node_id, "echo", 1, timeout_s=1)
     assert await a.call(c.node_id, "echo", 1, timeout_s=20) == 1
-    a._parts.secured.authority._clock = time.time
-    assert a._parts.secured.allowlist.review() == []
+    components_of(a).secured.authority._clock = time.time
+    assert components_of(a).secured.allowlist.review() == []
     assert await a.call(b.node_id, "echo", 1, timeout_s=20) == 1
     assert a.revoke(ca.revoke(b.node_id)) == {"revoked": b.node_id}
     assert states(a)["b"] == "left"

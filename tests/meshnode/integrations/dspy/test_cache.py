@@ -25,6 +25,7 @@ from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy import app as programs
 from tests.meshnode.integrations.dspy.conftest import a_model, told_by
 from tests.meshnode.integrations.dspy.model import Model
+from tests.support.internals import node_behind, run_on
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -51,9 +52,9 @@ def predict_on(mesh: meshnode.BlockingMesh, node: str, question: str) -> str:
 
     async def run() -> Any:
         task = RunTask(program="cached", example=pack({"question": question}), timeout_s=60.0)
-        return await mesh._node.mesh.request(node, task, timeout_s=90.0)
+        return await node_behind(mesh).mesh.request(node, task, timeout_s=90.0)
 
-    reply = mesh._run(run())
+    reply = run_on(mesh, run())
     assert reply.error is None
     return str(unpack(reply.prediction)["answer"])
 

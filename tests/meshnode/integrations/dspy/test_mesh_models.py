@@ -12,6 +12,7 @@ import pytest
 import meshnode
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.model import Model
+from tests.support.internals import node_behind
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 @pytest.fixture(scope="module")
 def offered(nodes: Cluster, shared_mesh: meshnode.BlockingMesh) -> meshnode.BlockingMesh:
     """The mesh, once node-1's model is known."""
-    wait_until(lambda: shared_mesh._node.models.offers(), "an offer of a model")
+    wait_until(lambda: node_behind(shared_mesh).models.offers(), "an offer of a model")
     return shared_mesh
 
 

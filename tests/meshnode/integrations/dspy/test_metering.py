@@ -17,6 +17,7 @@ from meshnode.evaluation.budget_check import budget_gaps
 from meshnode.integrations.dspy.program_attributes import changed_since_built
 from meshnode.programs.isolation.program_copies import Built
 from tests.meshnode.integrations.dspy.vendor import USD, Vendor
+from tests.support.internals import node_behind, run_on
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -33,7 +34,7 @@ def ordinary(vendor: Vendor, name: str = "gpt-4o", **options: Any) -> Any:
 
 
 def spent(mesh: meshnode.BlockingMesh, run: str) -> Any:
-    return mesh._run(spent_on(mesh._node.mesh, run))
+    return run_on(mesh, spent_on(node_behind(mesh).mesh, run))
 
 
 def test_a_session_pays_for_responses_but_not_for_cache_hits_or_errors(
@@ -73,7 +74,7 @@ def test_requests_of_workers_are_charged_to_the_run(mesh: meshnode.BlockingMesh)
 
 
 def test_a_model_without_a_price_is_reported_before_a_run(mesh: meshnode.BlockingMesh) -> None:
-    [warning] = mesh._run(budget_gaps(mesh._node.mesh, "qa", {}))
+    [warning] = run_on(mesh, budget_gaps(node_behind(mesh).mesh, "qa", {}))
     assert "openai/tiny: its price is unknown" in warning
 
 

@@ -16,6 +16,7 @@ from meshnode.core.config.controllers import ControllerSettings
 from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.node.controllers.test_node import crowd
+from tests.support.internals import components_of
 
 
 def test_effects_are_rounded() -> None:
@@ -55,7 +56,7 @@ async def test_decisions_are_watched_as_they_are_made(
 ) -> None:
     meshnode = CommandLine(tmp_path)
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", meshnode.environment["MESHNODE_RUNTIME_DIR"])
-    engine = node._parts.controllers.engine
+    engine = components_of(node).controllers.engine
     with registered({**node.ready, "pid": os.getpid()}, node.token):
         watching = await meshnode.start("advice", "--watch", "--json")
         assert watching.stdout is not None

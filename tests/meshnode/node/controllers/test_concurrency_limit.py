@@ -13,6 +13,7 @@ from meshnode.node.controllers.concurrency_limit import ConcurrencyController, f
 from meshnode.node.controllers.proposals import Proposal
 from tests.meshnode.models.stub import Stub
 from tests.meshnode.node.controllers.test_model_choice import slow
+from tests.support.internals import components_of
 
 
 async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,7 +28,7 @@ async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.Monk
         small = {"base": stub.base, "parallel": 2}
         config = meshnode.Config(port=0, http=False, models={"small": small}, controllers={"limits": {"mode": "act"}})
         async with meshnode.Node(config) as node:
-            controllers = node._parts.controllers
+            controllers = components_of(node).controllers
 
             async def send_requests() -> None:
                 while True:

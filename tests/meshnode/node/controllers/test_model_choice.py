@@ -22,6 +22,7 @@ from meshnode.node.controllers.model_choice import ModelChoiceController, fact
 from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 from tests.meshnode.models.stub import RecordedRequest, Stub, completion, whole
 from tests.meshnode.models.test_mesh import mesh
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 
@@ -111,7 +112,7 @@ class Served:
         return str(await self.node.models.chat("best", "hi"))
 
     def look(self) -> None:
-        controllers = self.node._parts.controllers
+        controllers = components_of(self.node).controllers
         controllers.engine.step(controllers.facts(), time.time())
 
 
@@ -179,7 +180,7 @@ async def test_quality_is_measured_with_examples(tmp_path: Path, monkeypatch: py
     async with AsyncExitStack() as stack:
         one, two = [await stack.enter_async_context(Stub(completion(text))) for text in ("no idea", "It is forty two.")]
         served = await stack.enter_async_context(Served(one, two, floor=0.8, examples=str(examples)))
-        engine = served.node._parts.controllers.engine
+        engine = components_of(served.node).controllers.engine
         served.look()
         (described,) = [parameter for parameter in engine.describe() if parameter["knob"] == "models best"]
         assert "no model is known to reach the floor of 0.8: one ?, two ?" in described["note"]

@@ -14,6 +14,7 @@ from meshnode.models.middleware.retry import ModelRetryPolicy
 from meshnode.node.blocking_client import BlockingMesh
 from tests.meshnode.models.stub import Stub
 from tests.meshnode.server.gateway.vendors import vendor_response
+from tests.support.internals import node_behind
 
 SPARE_MODELS = 10
 
@@ -22,7 +23,7 @@ class Served:
     """The gateway under test. reach: its address and key. server: the upstream stub."""
 
     def __init__(self, mesh: BlockingMesh, server: Stub) -> None:
-        node = mesh._node
+        node = node_behind(mesh)
         self.mesh, self.server = mesh, server
         self.reach = GatewayAddress.at(node.ready["http"], node.model_key or "")
 
@@ -41,7 +42,9 @@ def served() -> Iterator[Served]:
         models |= {"short-gap": {**small, "gap_timeout_s": 0.3}, "short-timeout": {**small, "timeout_s": 0.3}}
         with BlockingMesh(Config(port=0, models={"small": small, **models})) as mesh:
             # Fail fast instead of waiting for the server to recover.
-            mesh._node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
+            node_behind(mesh).models._dispatcher.retry_policy = ModelRetryPolicy(
+                attempts=2, outage_s=0.2, first_pause_s=0.01
+            )
             yield Served(mesh, server)
     finally:
         asyncio.run_coroutine_threadsafe(server.die(), loop).result()

@@ -17,6 +17,7 @@ from tests.meshnode.models.stub import chunk, events, whole
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
 from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
+from tests.support.internals import node_behind, run_on
 
 
 @pytest.mark.parametrize(
@@ -37,7 +38,7 @@ async def test_upstream_error_names_the_endpoint(
 ) -> None:
     served.server.answer_by(whole(status, body))
     rejected = await meshnode.run("ask", "small", "Hi")
-    assert rejected.error.startswith(f"{served.mesh._node.name}/small: {told}")
+    assert rejected.error.startswith(f"{node_behind(served.mesh).name}/small: {told}")
     if status == 404:
         with pytest.raises(UnknownMethod) as raised:
             await asyncio.to_thread(served.mesh.models.chat, "small", "Hi")
@@ -56,13 +57,13 @@ async def test_error_after_partial_output_starts_on_a_new_line(meshnode: Command
     out, _ = await process.communicate()
     output, error = out.decode().splitlines()
     assert output == "Hel"
-    assert error.startswith(f"error: {served.mesh._node.name}/small: ")
+    assert error.startswith(f"error: {node_behind(served.mesh).name}/small: ")
 
 
 async def test_reports_wait_reason_and_retry_time(
     meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node = served.mesh._node
+    node = node_behind(served.mesh)
     dispatcher, is_reported = node.models._dispatcher, threading.Event()
     pause = dispatcher.waits.pause
 
@@ -84,15 +85,15 @@ async def test_reports_wait_reason_and_retry_time(
 
 
 async def test_reports_the_limit_it_waits_for(meshnode: CommandLine, served: Served) -> None:
-    node = served.mesh._node
+    node = node_behind(served.mesh)
     served.server.answer_by(vendor_response)
-    served.mesh._run(node.models.limits.set("model small", Rules(requests=1)))
+    run_on(served.mesh, node.models.limits.set("model small", Rules(requests=1)))
     try:
         assert (await meshnode.run("ask", "small", "Hi")).code == 0
         waiting = await meshnode.start("ask", "small", "Hi again")
         assert waiting.stderr is not None
         assert await waiting.stderr.readline() == b"waiting for the limit of small: 1 a minute\n"
     finally:
-        served.mesh._run(node.models.limits.set("model small", NONE))
+        run_on(served.mesh, node.models.limits.set("model small", NONE))
     out, err = await waiting.communicate()
     assert (out.decode(), err) == (f"{TEXT}\n", b"")

@@ -9,6 +9,7 @@ import pytest
 from tests.meshnode.models.stub import StubHandler, chunk, events, raw, silence, whole
 from tests.meshnode.server.gateway.conftest import SPARE_MODELS, Served
 from tests.meshnode.server.gateway.vendors import STREAMED_MESSAGE, TEXT, named, vendor_response
+from tests.support.internals import node_behind
 from tests.support.lazy import anthropic, openai
 
 MESSAGES = [{"role": "user", "content": "Say hello."}]
@@ -114,6 +115,6 @@ def test_upstream_key_is_never_leaked(
     with pytest.raises(openai.InternalServerError, match="rejected the node's API key") as raised:
         of_openai.chat.completions.create(model="small", messages=MESSAGES)
     assert SECRET not in str(raised.value.body)
-    spans = server.mesh._node.spans
+    spans = node_behind(server.mesh).spans
     assert spans is not None
     assert SECRET not in str(vars(spans)) + caplog.text

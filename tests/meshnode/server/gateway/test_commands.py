@@ -17,13 +17,14 @@ from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chunk, events, whole
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
+from tests.support.internals import node_behind
 
 
 @pytest.fixture
 def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CommandLine]:
     command_line = CommandLine(tmp_path)
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
-    node = served.mesh._node
+    node = node_behind(served.mesh)
     with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
         yield command_line
     served.server.answer_by(vendor_response)
@@ -38,7 +39,7 @@ def variables_of(lines: str) -> dict[str, str]:
 async def test_models_are_listed_with_statistics(meshnode: CommandLine, served: Served) -> None:
     assert (await meshnode.run("ask", "small", "Say hello.")).out == f"{TEXT}\n"
     *_, small = (await meshnode.run("models", "--json")).json
-    assert (small["model"], small["node"], small["state"]) == ("small", served.mesh._node.name, "ok")
+    assert (small["model"], small["node"], small["state"]) == ("small", node_behind(served.mesh).name, "ok")
     assert small["answered"] >= 1
     assert "small" in (await meshnode.run("models")).out
 
@@ -47,7 +48,7 @@ async def test_a_model_that_has_only_failed_is_not_ok(
     meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offers = [("b", Offer("bad", 1, failed=4)), ("b", Offer("good", 1, answered=1, failed=4)), ("b", Offer("new", 1))]
-    monkeypatch.setattr(served.mesh._node.models, "offers", lambda: offers)
+    monkeypatch.setattr(node_behind(served.mesh).models, "offers", lambda: offers)
     listed = (await meshnode.run("models", "--json")).json
     assert [one["state"] for one in listed] == ["failing", "ok", "ok"]
 

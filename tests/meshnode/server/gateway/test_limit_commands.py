@@ -17,6 +17,7 @@ from meshnode.server.routes.limits import reject_model_group
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
+from tests.support.internals import node_behind, run_on
 from tests.support.waiting import until
 
 
@@ -78,8 +79,8 @@ def test_model_group_cannot_be_limited() -> None:
 
 
 async def test_learned_limit_is_marked(meshnode: CommandLine, served: Served) -> None:
-    limits = served.mesh._node.models.limits
-    served.mesh._run(limits.set("model small", Rules(requests=90), "server"))
+    limits = node_behind(served.mesh).models.limits
+    run_on(served.mesh, limits.set("model small", Rules(requests=90), "server"))
     (small,) = (await meshnode.run("models", "limit", "--json")).json["limits"]
     assert (small["requests_per_minute"], small["learned"]) == (90, True)
     await meshnode.run("models", "limit", "small", "--requests-per-minute", "50")
@@ -99,7 +100,7 @@ async def test_spend_report(meshnode: CommandLine, served: Served) -> None:
 
 
 async def test_unknown_field_is_rejected(served: Served) -> None:
-    node = served.mesh._node
+    node = node_behind(served.mesh)
     async with httpx.AsyncClient(
         base_url=f"http://{node.ready['http']}", headers={"authorization": f"Bearer {node.token}"}, timeout=60
     ) as client:

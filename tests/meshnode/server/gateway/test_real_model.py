@@ -17,6 +17,7 @@ from meshnode import Config, Node
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.blocking_client import BlockingMesh
 from tests.e2e.conftest import ROOT
+from tests.support.internals import node_behind
 from tests.support.lazy import anthropic, openai
 from tests.support.waiting import until, wait_until
 
@@ -50,15 +51,15 @@ def mesh(served: dict[str, str]) -> Iterator[BlockingMesh]:
     """A node whose peer offers the model."""
     with (
         BlockingMesh(Config(port=0, http=False, models={"small": served})) as offering,
-        BlockingMesh(Config(port=0, seeds=[offering._node.ready["gossip"]])) as client_mesh,
+        BlockingMesh(Config(port=0, seeds=[node_behind(offering).ready["gossip"]])) as client_mesh,
     ):
-        wait_until(lambda: client_mesh._node.models.offers(), "an offer")
+        wait_until(lambda: node_behind(client_mesh).models.offers(), "an offer")
         yield client_mesh
 
 
 @pytest.fixture
 def reach(mesh: BlockingMesh) -> GatewayAddress:
-    return GatewayAddress.at(mesh._node.ready["http"], mesh._node.model_key or "")
+    return GatewayAddress.at(node_behind(mesh).ready["http"], node_behind(mesh).model_key or "")
 
 
 def test_openais_client_chats_and_embeds(reach: GatewayAddress) -> None:

@@ -14,6 +14,7 @@ from channels.framed_tcp import FramedConnection
 from meshnode.node import direct_links
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes, writing
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 
@@ -26,7 +27,7 @@ def eager_links(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def connections(node: meshnode.Node) -> dict[str, FramedConnection]:
     """The direct links of a node's coordination channel, by peer."""
-    peers = node._parts.channels["coordination"].peers
+    peers = components_of(node).channels["coordination"].peers
     return {peer.id: peer.direct_link._tcp for peer in peers if peer.direct_link is not None}
 
 

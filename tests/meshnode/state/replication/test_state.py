@@ -20,6 +20,7 @@ from meshnode.state.replication import replica as replica_module
 from meshnode.state.replication.messages import Propose, RaftAdminRequest
 from meshnode.state.replication.replica import Replica
 from tests.meshnode.nodes import PATIENCE_S, Nodes, crash, sees_voters, writing
+from tests.support.internals import components_of
 from tests.support.waiting import until
 
 
@@ -47,7 +48,7 @@ async def test_a_lease_read_on_the_leader_and_elsewhere_sees_the_last_write(node
 
 async def test_lease_expires_across_a_system_suspend(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     await nodes.start_voters(3)
-    replica = (await nodes.elected())._parts.replication._replica
+    replica = components_of(await nodes.elected()).replication._replica
     await until(replica.holds_lease, "a lease")
     clock = replica_module._clock
     monkeypatch.setattr(replica_module, "_clock", lambda: clock() + 1.0)  # simulate a suspend
