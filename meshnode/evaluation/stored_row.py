@@ -6,7 +6,6 @@ and extra fields from newer ones are ignored.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
 from operator import attrgetter
 from typing import Any
 
@@ -23,8 +22,6 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.programs.tasks.observation import Fact
 from meshnode.runs.store.runs import Finished
-
-ANSWER = "answer"  # the field that built-in metrics compare
 
 
 class _Details(msgspec.Struct, array_like=True, frozen=True):
@@ -134,22 +131,3 @@ def _read(packed: bytes) -> Any:
         return unpack(packed)
     except MeshError as error:
         return f"<can't be read: {error}>"
-
-
-def split(example: Any, prediction: Any, predicted: Collection[str] = (ANSWER,)) -> tuple[Any, Any, Any]:
-    """Split a row into (inputs, expected, actual) for display.
-
-    Expected fields are those in both the example and the prediction; if there are none, everything is input.
-    predicted: the fields that other rows predicted, used when this row failed.
-    """
-    if prediction is None and isinstance(example, Mapping):
-        expected = {name: value for name, value in example.items() if name in predicted}
-        inputs = {name: value for name, value in example.items() if name not in expected}
-        return (inputs, expected, None) if inputs and expected else (example, None, None)
-    if not isinstance(example, Mapping) or not isinstance(prediction, Mapping):
-        return example, None, prediction
-    expected = {name: value for name, value in example.items() if name in prediction}
-    if not expected:
-        return example, None, prediction
-    inputs = {name: value for name, value in example.items() if name not in expected}
-    return inputs, expected, {name: prediction[name] for name in expected}

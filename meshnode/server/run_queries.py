@@ -6,7 +6,7 @@ Table cells and large values are truncated, so responses stay small whatever pro
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any, TypeAlias
@@ -18,9 +18,10 @@ from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.conditions import labelled
+from meshnode.evaluation.labels import SAMPLE_ROWS, label_fields, split
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.request_rows import split_request
-from meshnode.evaluation.stored_row import split, to_stored_row
+from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.instruction_diff import diff_instructions
@@ -163,8 +164,16 @@ def rows(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any
     wanted = [int(one) for one in params.get("at", "").split(",") if one.isdecimal()][:MAX_ROWS]
     with _store() as store:
         run = _find(store, params["run"], meshes)
-        found = _trial_rows(run, params).select(store, wanted)
-        return [_whole(row) if "whole" in params else _brief(row, run.is_job) for row in found]
+        trial = _trial_rows(run, params)
+        if "whole" in params or not wanted:
+            return [_whole(row) for row in trial.select(store, wanted)]
+        labels = None if run.is_job else _labels_of(run, trial.select(store, range(SAMPLE_ROWS)))
+        return [_brief(row, labels) for row in trial.select(store, wanted)]
+
+
+def _labels_of(run: KeptRun, first: Iterable[Finished]) -> set[str]:
+    sample = [to_stored_row(row) for row in first if len(row.outcome) <= HEAVY_BYTES]
+    return label_fields(sample, () if any(row.error is None for row in sample) else run.predicted())
 
 
 def search(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[int]]:
@@ -223,18 +232,20 @@ def _run_summary(run: Run) -> dict[str, Any]:
         "examples": (run.summary or {}).get("examples"),
         "metric": run.settings.get("metric"),
         **{name: run.settings.get(name) for name in ("by", NAME, "model")},
-        **{name: (run.summary or {}).get(name) for name in ("interval", "cost_usd", "mixed")},
+        **{name: (run.summary or {}).get(name) for name in ("interval", "cost_usd", "spent", "mixed")},
         "data": (run.summary or {}).get("conditions", {}).get("data", [None])[0],
     }
 
 
-def _brief(row: Finished, is_job: bool) -> dict[str, Any]:
+def _brief(row: Finished, labels: Collection[str] | None) -> dict[str, Any]:
+    """Return a row's table cells. labels: None for the requests of a job."""
     data: dict[str, Any] = {"index": row.index, "score": row.score, "failed": row.failed}
     if len(row.outcome) > HEAVY_BYTES:
         return {**data, "output": f"{len(row.outcome) / (1 << 20):.0f} MiB; open the row to see its beginning"}
     stored = to_stored_row(row)
     error = error_line(stored)
-    inputs, wanted, outputs = split_request(stored) if is_job else split(stored.example, stored.prediction)
+    cells = split_request(stored) if labels is None else split(stored.example, stored.prediction, labels)
+    inputs, wanted, outputs = cells
     return {
         **data,
         "input": line_of(_isolated(inputs), CELL),

@@ -57,7 +57,7 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     cluster.meshnode("submit", *options, str(project / "job.py"), "gepa", "250", "1")
 
     page.goto(f"http://{viewer.http}/runs")
-    expect(page.locator("#detached")).to_contain_text(re.compile(r"1 responses · best score 100.00 · spent \$0\.0"))
+    expect(page.locator("#detached")).to_contain_text(re.compile(r"1 response · best score 100.00 · spent \$0\.0"))
     expect(page.locator("#run-rows")).to_contain_text("job, running")
     page.locator("#run-rows").get_by_role("link", name="job.py gepa 250 1").click()
     expect(page.locator("#log-text")).to_contain_text(f"{MARKUP}\n100 %")
@@ -90,6 +90,8 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     page.set_viewport_size({"width": 375, "height": 800})
     assert page.evaluate("document.documentElement.scrollWidth") == 375
     assert not page.locator("main img, dialog img").count()
+    page.goto(f"http://{viewer.http}/")
+    expect(page.locator("#recent-rows tr")).to_contain_text(re.compile(rf"job.py.*tuning.*done{best}\$0\.\d"))
     assert not complaints
 
     def run(command, *more, check=True):

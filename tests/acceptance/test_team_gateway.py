@@ -100,7 +100,7 @@ def test_browser_signs_in_over_tls(mesh: Cluster) -> None:
             page.get_by_label("API key or token").fill(credential)
             page.get_by_role("button", name="Sign in").click()
 
-        page.goto(url)
+        page.goto(f"{url}mesh")
         for credential, message in (("wrong", "invalid"), (caller["key"], "read access")):
             sign_in(credential)
             expect(page.locator("#sign-in-error")).to_contain_text(message)

@@ -166,7 +166,7 @@ class Commands:
         return self._ours
 
     def _read(self, server: socket.socket) -> None:
-        with server.makefile("r") as lines:
+        with server.makefile("r") as lines, contextlib.suppress(ConnectionResetError):  # it exited before reading
             for line in lines:
                 kind, pid, *code = line.split()
                 if kind == "+":

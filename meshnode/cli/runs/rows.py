@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
@@ -29,17 +30,20 @@ def print_rows(
 ) -> None:
     """Print rows as a table, or stream them as one JSON array.
 
-    predicted: see `split`. none: the message for an empty result. scored: whether the rows have scores.
+    predicted: see `label_fields`. none: the message for an empty result. scored: whether the rows have scores.
     """
     from meshnode.core.text.json_text import to_json
-    from meshnode.evaluation.stored_row import ANSWER, split
+    from meshnode.evaluation.labels import SAMPLE_ROWS, label_fields, split
 
     if as_json:
         print_json_list(to_json(_row_json(row)).decode() for row in rows)
         return
     table: list[tuple[object, ...]] = []
-    for row in rows:
-        inputs, wanted, came = split(row.example, row.prediction, predicted or (ANSWER,))
+    rows = iter(rows)
+    sample = list(islice(rows, SAMPLE_ROWS))
+    labels = label_fields(sample, predicted)
+    for row in chain(sample, rows):
+        inputs, wanted, came = split(row.example, row.prediction, labels)
         output = error_line(row) or line_of(came, CELL)
         score = f"{row.score:g}" if scored else None
         notes = line_of(" ".join(filter(None, ("[truncated]" * row.truncated, row.feedback))), CELL)
@@ -47,7 +51,7 @@ def print_rows(
     if not table:
         print_status(none)
         return
-    columns = ("#row", "#score", "input", "wanted", "output", "feedback", "node")
+    columns = ("#row", "#score", "input", "expected", "output", "feedback", "node")
     # Streamed rows do not name their node.
     shown = [at for at, name in enumerate(columns) if name not in ("feedback", "node") or any(row[at] for row in table)]
     print_table([columns[at] for at in shown], ([row[at] for at in shown] for row in table))

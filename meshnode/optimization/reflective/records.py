@@ -7,9 +7,9 @@ from typing import Any, TypeAlias
 
 from meshnode.account import Step
 from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.evaluation.labels import split
 from meshnode.evaluation.metrics.step_feedback import values_of
 from meshnode.evaluation.results import Row, plain
-from meshnode.evaluation.stored_row import split
 
 Example: TypeAlias = Mapping[str, Any]
 
@@ -28,7 +28,8 @@ def records_for(predictor: str | None, rows: Iterable[tuple[Example, Row]]) -> l
 
 def _record(example: Example, row: Row, step: Step | None) -> dict[str, Any]:
     prediction = plain(row.prediction)
-    inputs, expected, _ = split(example, prediction)
+    labels = ("answer",) if prediction is None else prediction if isinstance(prediction, Mapping) else ()
+    inputs, expected, _ = split(example, prediction, labels)
     outputs = prediction or "None."
     if step is not None:
         inputs, outputs = values_of(step.inputs), values_of(step.outputs)

@@ -1,9 +1,9 @@
-// Advice panel: controller decisions with their reasons and effects. Polled while the page is visible.
+// Advice panel: controller decisions with their reasons and effects.
 "use strict";
 
 const DECISION_STATES = { advised: "suspect", measured: "suspect", kept: "alive", undone: "dead" }; // reuses the member state colours
 const DECISION_WORDS = { advised: "advised", measured: "applied, measuring", kept: "applied", undone: "undone" };
-const ADVICE_MS = 5000, DECISIONS = 12;
+const DECISIONS = 12;
 
 function decisionValue(one, value) {
   return one.kind === "cache" ? bytes(value) : isolate(truncate(plain(value), 60));
@@ -20,8 +20,7 @@ function drawAdvice(nodes) {
   const shown = every.filter((one) => one.state !== "past").sort((a, b) => (b.state === "advised") - (a.state === "advised") || b.at - a.at).slice(0, DECISIONS);
   const open = shown.filter((one) => one.state === "advised").length;
   setText($("advice-count"), open ? `${open} pending` : "");
-  $("advice-none").hidden = shown.length > 0;
-  $("advice-rows").closest(".scroll").hidden = !shown.length;
+  $("advice-card").hidden = !shown.length;
   sync($("advice-rows"), shown, (one) => one.id,
     () => make("tr", {}, make("td", { class: "name" }), make("td", { class: "name" }), make("td", { class: "nowrap" }), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), make("td"), make("td", { class: "optional" }), make("td", { class: "n" })),
     (row, one) => {
@@ -37,15 +36,3 @@ function drawAdvice(nodes) {
       setText(at, ago(1000 * one.at));
     });
 }
-
-async function pollAdvice() {
-  if (document.visibilityState === "visible") {
-    try {
-      const response = await fetch("/advice");
-      if (response.ok) drawAdvice(await response.json());
-    } catch { /* node unreachable: the connection indicator shows it */ }
-  }
-  setTimeout(pollAdvice, ADVICE_MS);
-}
-
-void pollAdvice();

@@ -53,13 +53,15 @@ function drawComparison(found) {
 
 // Draw the difference and its confidence interval. An interval that crosses zero is not significant.
 function drawInterval(found) {
-  const chart = $("versus-chart"), width = widthOf(chart, 70), middle = width / 2;
+  const chart = $("versus-chart"), width = widthOf(chart, 88), middle = width / 2;
   const reach = Math.max(Math.abs(found.low), Math.abs(found.high), Math.abs(found.difference), 0.5) * 1.15;
+  const ticks = ticksOf(-reach, reach, width < 600 ? 4 : 8).filter((tick) => Math.abs(tick) <= reach);
   const x = (value) => middle + (value / reach) * (middle - 30);
   chart.replaceChildren(
     make("line", { class: "base", x1: 20, x2: width - 20, y1: 34, y2: 34 }),
     make("line", { class: "nought", x1: middle, x2: middle, y1: 22, y2: 52 }),
-    make("text", { class: "mark", x: middle, y: 66, "text-anchor": "middle" }, "0"),
+    ...ticks.flatMap((tick) => [make("line", { class: "base", x1: x(tick), x2: x(tick), y1: 34, y2: 46 }), axisLabel(tick, { x: x(tick), y: 66 })]),
+    axisLabel("difference in score", { x: middle, y: 84 }),
     make("line", { class: `interval${found.beyond_chance ? "" : " chance"}`, x1: x(found.low), x2: x(found.high), y1: 34, y2: 34 }),
     make("circle", { class: "dot-best", cx: x(found.difference), cy: 34, r: 6 }),
     // Anchor the labels outwards so that they do not overlap on a short interval.

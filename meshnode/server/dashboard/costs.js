@@ -1,7 +1,5 @@
-// Costs panel: model spending, limits and queued calls.
+// Spend and budgets panel: the spend of each model, all limits, and the calls that wait for them.
 "use strict";
-
-const COSTS_MS = 5000;
 
 // Format a limit, e.g. "500 requests/min, $50 per day, $12.31 spent".
 function formatLimit(one) {
@@ -16,32 +14,21 @@ function drawCosts(spent, { limits, waiting }) {
   for (const one of limits) {
     const key = `${one.for} ${one.name}`;
     const limit = [rows.get(key)?.limit, formatLimit(one)].filter(Boolean).join("; ");
-    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit });
+    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit, ...(one.budget_usd && { budget: one }) });
   }
   $("costs").hidden = !rows.size;
   sync($("cost-rows"), [...rows.values()], (one) => one.name,
-    () => make("tr", {}, ...["name", "n", "n", "n optional", "soft"].map((name) => make("td", { class: name }))),
+    () => make("tr", {}, ...["name", "n", "n", "n optional"].map((name) => make("td", { class: name })), make("td", { class: "soft" }, make("span"), make("progress"))),
     (row, one) => {
       const [name, money, calls, tokens, limit] = row.children;
       setText(name, one.name);
       set(name, "title", one.name);
-      setText(money, one.calls && one.unpriced_calls < one.calls ? spentOf({ ...one, unpriced_calls: 0 }) : "–");
+      setText(money, one.calls && one.unpriced_calls < one.calls ? spentOf({ ...one, unpriced_calls: 0 }) : one.budget ? usd(one.budget.spent_usd ?? 0) : "–");
       set(money, "title", one.unpriced_calls ? `the price of ${formatNumber(one.unpriced_calls)} calls is unknown` : null);
       setText(calls, one.calls ? formatNumber(one.calls) : "–");
       setText(tokens, one.calls ? `${count(one.prompt_tokens)} + ${count(one.completion_tokens)}` : "–");
-      setText(limit, one.limit ?? "");
+      setText(limit.firstChild, one.limit ?? "");
+      drawBudget(limit.lastChild, one.budget?.spent_usd, one.budget?.budget_usd, one.name);
     });
   setText($("costs-waiting"), Object.entries(waiting).map(([what, calls]) => `${formatNumber(calls)} ${calls === 1 ? "call" : "calls"} waiting for ${isolate(what)}`).join("; "));
-}
-
-async function pollCosts() {
-  for (;;) {
-    if (!document.hidden && state.models.length) {
-      try {
-        const responses = await Promise.all(["/models/spent", "/models/limits"].map((path) => fetch(path)));
-        if (responses.every((one) => one.ok)) drawCosts(...(await Promise.all(responses.map((one) => one.json()))));
-      } catch { /* node unreachable: keep showing the last values */ }
-    }
-    await new Promise((wake) => setTimeout(wake, state.models.length ? COSTS_MS : 500));
-  }
 }

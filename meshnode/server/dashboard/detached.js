@@ -1,10 +1,23 @@
-// Detached runs panel of both pages: unfinished runs with progress, ETA, spend and a cancel button.
+// Shared by / and /runs: cells of run lists, and the unfinished detached runs with progress, spend and a cancel button.
 "use strict";
 
-const DETACHED_POLL_MS = 2000;
 const watchedRuns = new Set(); // a run that ends while the page is open stays listed
 
 const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
+
+const RUN_STATES = { done: "alive", running: "opening", failed: "dead" }; // reuses the member state colours
+
+// A killed run still has the state "running". `standing` distinguishes the two, but older releases do not send it.
+const runStatusOf = (run) => run.standing ?? run.state;
+
+const runTitle = (run, href) => [make("a", { href }, run.program), make("span", { class: "soft" }, [run.name, run.model].filter(Boolean).map((label) => ` · ${label}`).join(""))];
+
+// Format the spend of a listed run: as stored with it, or else as the mesh has recorded it.
+function runSpend(run) {
+  const spent = run.spent ?? state.runSpend.get(run.run_id);
+  if (spent?.usd || run.cost_usd) return usd(spent?.usd || run.cost_usd);
+  return spent ? spentOf(spent) : "–";
+}
 
 function formatEta(left) {
   const minutes = Math.round(left / 60);
@@ -15,8 +28,8 @@ function formatEta(left) {
 function describeProgress(run) {
   const { failed = run.failed, infrastructure_failed: infrastructure, seconds_left: left } = run.progress ?? {};
   return [
-    run.kind === "job" ? `${formatNumber(run.done)} responses` : `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.kind === "evaluation" ? "rows" : "trials"}`,
-    run.kind === "job" && run.score !== null && `best score ${run.score.toFixed(2)}`,
+    run.kind === "job" ? `${formatNumber(run.done)} ${run.done === 1 ? "response" : "responses"}` : `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.kind === "evaluation" ? "rows" : "trials"}`,
+    run.score !== null && run.metric !== NO_METRIC && run.done > 0 && `${run.kind === "evaluation" ? "score" : "best score"} ${run.score.toFixed(2)}`,
     failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
     left && `about ${formatEta(left)} left`,
     run.spent_usd !== null && `spent ${run.progress?.spent ? spentOf(run.progress.spent) : spentOf({ usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd })}`,
@@ -26,10 +39,12 @@ function describeProgress(run) {
   ].filter(Boolean).join(" · ");
 }
 
-function drawDetachedRuns(runs) {
+// Returns the runs shown.
+function drawDetachedRuns() {
+  const runs = state.detached;
   for (const run of runs.filter(isUnfinished)) watchedRuns.add(run.run);
   const shown = runs.filter((run) => watchedRuns.has(run.run));
-  $("detached").hidden = !shown.length;
+  $("detached-stale").hidden = !state.stale.has("detached");
   sync($("detached-runs"), shown, (run) => run.run, (run) => {
     const title = run.name || run.run;
     const cancel = make("button", { type: "button", class: "quiet", "aria-label": `Cancel ${title}` }, "Cancel");
@@ -42,11 +57,12 @@ function drawDetachedRuns(runs) {
     setText(status, run.status);
     set(status, "data-state", { done: "good", failed: "bad" }[run.status]);
     cancel.hidden = !isUnfinished(run);
-    bar.hidden = run.kind === "job"; // it has no known total
-    bar.value = run.done;
+    if (run.kind === "job") drawBudget(bar, run.spent_usd, run.budget, run.name || run.run); // its total is unknown
+    else bar.value = run.done;
     setText(details, describeProgress(run));
     showText(reason, run.reason);
   });
+  return shown;
 }
 
 function confirmCancel(run) {
@@ -73,19 +89,8 @@ function confirmCancel(run) {
     } catch {
       setText(error, "The node is not responding.");
     }
-    await refreshDetachedRuns();
+    await refreshSection("detached");
   });
   document.body.append(dialog);
   dialog.showModal();
-}
-
-async function refreshDetachedRuns() {
-  const runs = await fetch("/detached-runs").then((response) => (response.ok ? response.json() : null)).catch(() => null);
-  $("detached-stale").hidden = runs !== null;
-  if (runs) drawDetachedRuns(runs);
-}
-
-async function pollDetachedRuns() {
-  if (!document.hidden) await refreshDetachedRuns();
-  setTimeout(pollDetachedRuns, DETACHED_POLL_MS);
 }

@@ -8,8 +8,7 @@ function drawEcosystems() {
   for (const [id, status] of state.nodes) for (const one of status.roles ?? []) roles.push({ ...one, id, key: `${one.role} ${id}` });
   const names = new Set(roles.map((one) => one.role.split(".")[0])), edits = Boolean(state.hello?.edits);
   setText($("ecosystems-count"), names.size ? String(names.size) : "");
-  $("ecosystems-none").hidden = roles.length > 0;
-  $("role-rows").closest(".scroll").hidden = !roles.length;
+  $("ecosystems-card").hidden = !roles.length;
   sync($("role-rows"), roles.sort((a, b) => natural(a.role, b.role) || natural(nameOf(a.id), nameOf(b.id))), (one) => one.key,
     (one) => {
       const button = make("button", { type: "button", class: "quiet", "aria-label": `Restart ${one.role} on ${nameOf(one.id)}` }, "Restart");

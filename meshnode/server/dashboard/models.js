@@ -1,34 +1,13 @@
 // Models panel: endpoint statistics and a form for test requests.
 "use strict";
 
-const endpointsOf = (id) => state.models.filter((one) => one.node_id === id);
 const STATES = { ok: "alive", busy: "suspect", failing: "dead" }; // endpoint state -> member state colour
-
-// Return a node's model label for the graph, e.g. "small, gpt +2".
-function modelLabelOf(id) {
-  const names = endpointsOf(id).map((one) => one.model);
-  const few = names.slice(0, 2).join(", ");
-  return `${few.length > 18 ? `${few.slice(0, 17)}…` : few}${names.length > 2 ? ` +${names.length - 2}` : ""}`;
-}
-
-// Return in-flight model calls as graph links from the serving node `a` to the caller `b`.
-function calls(working) {
-  const found = [];
-  if (!shown.has("models")) return found;
-  for (const [id, status] of state.nodes) {
-    for (const [peer, messages] of Object.entries(status.asked_by ?? {})) {
-      if (peer !== id && working.has(id) && working.has(peer)) found.push({ key: `${id} ${peer} models`, channel: "models", a: id, b: peer, messages, rtt: 0 });
-    }
-  }
-  return found;
-}
 
 function drawModels() {
   const names = [...new Set(state.models.map((one) => one.model))], some = names.length > 0;
   const rows = [...state.models].sort((a, b) => natural(a.model, b.model) || natural(nameOf(a.node_id), nameOf(b.node_id)));
   setText($("models-count"), some ? String(names.length) : "");
-  $("models-none").hidden = some;
-  $("models").hidden = !some;
+  $("models").hidden = $("ask").hidden = !some;
   sync($("model-rows"), rows, (one) => `${one.model} ${one.node_id}`,
     () => make("tr", {}, make("td", { class: "name" }), make("td", { class: "name" }), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), ...["n", "n", "n", "n optional", "n"].map((name) => make("td", { class: name }))),
     (row, one) => {

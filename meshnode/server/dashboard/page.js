@@ -55,11 +55,12 @@ function drawStats(list, pairs) {
     (element, [, value]) => setText(element.lastChild, value));
 }
 
-// Match the viewBox to the rendered width so that labels are not scaled. Callers redraw on resize.
-function widthOf(chart, height) {
-  const width = Math.max(280, Math.round(chart.getBoundingClientRect().width));
-  set(chart, "viewBox", `0 0 ${width} ${height}`);
-  return width;
+// Show the share of a budget that is spent, or hide the bar if there is no budget.
+function drawBudget(bar, spent, budget, name) {
+  bar.hidden = !budget;
+  if (!budget) return;
+  Object.assign(bar, { max: budget, value: spent ?? 0, className: spent >= 0.9 * budget ? "budget low" : "budget" });
+  set(bar, "aria-label", `Budget spent by ${name}`);
 }
 
 const natural = new Intl.Collator(undefined, { numeric: true }).compare;

@@ -115,10 +115,11 @@ function histogramOf(scores) {
 }
 
 function drawHistogram(bars, chosen, choose) {
-  const most = Math.max(...bars.map((bar) => bar.n), 1);
+  const ticks = ticksOf(0, Math.max(...bars.map((bar) => bar.n), 4), 4), most = ticks.at(-1);
+  $("bar-ticks").replaceChildren(...ticks.map((tick) => make("span", {}, count(tick))));
   sync($("bars"), bars, (bar) => bar.text, () => make("button", { type: "button", class: "bar" }, make("span", { class: "column" }, make("i")), make("span", { class: "name" })), (button, bar) => {
     button.firstChild.firstChild.style.height = `${(100 * bar.n) / most}%`;
-    setText(button.lastChild, bar.text);
+    setText(button.lastChild, bar.low === bar.high ? bar.text : bar.low.toFixed(2));
     set(button, "aria-pressed", String(chosen === bar.text));
     set(button, "aria-label", `${bar.n} examples with score ${bar.text}`);
     set(button, "title", `${bar.n} examples with score ${bar.text}`);

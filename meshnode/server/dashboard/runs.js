@@ -25,9 +25,6 @@ function showError(error) {
 
 const addressOf = (run, kept = node) => `/runs/${encodeURIComponent(run)}${kept ? `?node=${encodeURIComponent(kept)}` : ""}`;
 
-// A killed run still has the state "running". `standing` distinguishes the two, but older releases do not send it.
-const runStatusOf = (run) => run.standing ?? run.state;
-
 function showCommands(inTerminal, inNotebook) {
   setText($("in-terminal"), inTerminal);
   setText($("in-notebook"), inNotebook);
@@ -35,9 +32,17 @@ function showCommands(inTerminal, inNotebook) {
 
 // --- all runs ---------------------------------------------------------------------------------------------------
 
+let drawList = () => {};
+
+function drawPage() {
+  $("detached").hidden = !drawDetachedRuns().length;
+  drawList();
+}
+
 async function showList() {
-  void pollDetachedRuns();
+  follow("detached");
   const runs = await request("/runs", { limit: 500 }), picked = [];
+  void refreshRunSpend(runs);
   $("list").hidden = false;
   $("list-none").hidden = runs.length > 0;
   const nodes = new Set(runs.map((one) => one.node));
@@ -49,10 +54,9 @@ async function showList() {
   $("compare").hidden = $("compare-how").hidden = runs.length < 2;
   offer();
   const urlOf = (one) => addressOf(one.run_id, nodes.size > 1 ? one.node : "");
-  const draw = () => {
+  drawList = () => {
     const wanted = $("find-run").value.trim().toLowerCase();
     const shown = runs.filter((one) => !wanted || [one.program, one.kind, runStatusOf(one), one.by, one.metric, one.run_id, one.node_name, one.name, one.model].join(" ").toLowerCase().includes(wanted));
-    drawTradeoff(shown, urlOf);
     sync($("run-rows"), shown, (one) => one.run_id, (one) => {
       const box = make("input", { type: "checkbox", "aria-label": `Compare ${one.run_id}`, disabled: one.kind === "job" });
       box.addEventListener("change", () => {
@@ -62,28 +66,31 @@ async function showList() {
       });
       // On narrow screens, data-says labels the value in place of the column heading.
       const cell = (name, says = null, ...inside) => make("td", { class: name, "data-says": says }, ...inside);
-      return make("tr", {}, cell("", null, box), cell("name", null, make("a", { href: urlOf(one) }, one.program), make("span", { class: "soft" }, [one.name, one.model].filter(Boolean).map((label) => ` · ${label}`).join(""))), cell("n value"), cell("n", "examples"), cell("nowrap", null, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), cell("soft", "metric"), cell("n soft", "started"), cell("soft", "by"), cell("soft", "on"), cell("soft", null, make("code")));
+      return make("tr", {}, cell("", null, box), cell("name", null, ...runTitle(one, urlOf(one))), cell("n value"), cell("n", "spent"), cell("n", "examples"), cell("nowrap", null, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), cell("soft", "metric"), cell("n soft", "started"), cell("soft", "by"), cell("soft", "on"), cell("soft", null, make("code")));
     }, (row, one) => {
-      const [box, , score, examples, state, metric, begun, by, at, id] = row.children;
+      const [box, , score, spent, examples, status, metric, begun, by, at, id] = row.children;
       box.firstChild.checked = picked.includes(one); // filtering recreates the checkbox
       setText(score, one.score === null ? "–" : one.score.toFixed(2));
       setText(examples, one.examples === null ? "–" : formatNumber(one.examples));
-      set(state, "data-state", { done: "alive", running: "opening", failed: "dead" }[runStatusOf(one)]);
-      setText(state.lastChild, [one.kind !== "evaluation" && one.kind, runStatusOf(one), one.mixed && "mixed"].filter(Boolean).join(", "));
+      setText(spent, runSpend(one));
+      set(status, "data-state", RUN_STATES[runStatusOf(one)]);
+      setText(status.lastChild, [one.kind !== "evaluation" && one.kind, runStatusOf(one), one.mixed && "mixed"].filter(Boolean).join(", "));
       setText(metric, one.metric ?? "");
       setText(begun, ago(one.created * 1000));
       setText(by, one.by ?? "");
       setText(at, one.node_name);
       setText(id.firstChild, one.run_id);
     });
+    return shown;
   };
-  $("find-run").addEventListener("input", draw);
-  addEventListener("resize", draw);
+  const drawAll = () => drawTradeoff(drawList(), urlOf);
+  $("find-run").addEventListener("input", drawAll);
+  addEventListener("resize", drawAll);
   $("compare").addEventListener("click", () => {
     const [before, after] = [...picked].sort((a, b) => a.created - b.created);
     location.href = comparisonUrl(before.run_id, after.run_id, nodes.size > 1 ? before.node : "");
   });
-  draw();
+  drawAll();
 }
 
 const comparisonUrl = (before, after, kept = node) => `/runs/${encodeURIComponent(before)}/beside/${encodeURIComponent(after)}${kept ? `?node=${encodeURIComponent(kept)}` : ""}`;

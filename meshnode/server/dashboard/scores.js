@@ -10,28 +10,6 @@ function bestScoreOf(run) {
   return best ? [`best score, on ${formatNumber(best.examples)} examples`, best.score.toFixed(2)] : null;
 }
 
-// Return round values that cover a range in about `count` steps.
-function ticksOf(low, high, count) {
-  const rough = (high - low || Math.abs(high) || 1) / count, power = 10 ** Math.floor(Math.log10(rough));
-  const step = power * [1, 2, 5, 10].find((factor) => factor * power >= rough), first = Math.floor(low / step);
-  const length = Math.min(count + 3, Math.max(2, Math.ceil(high / step) - first + 1));
-  return Array.from({ length }, (_, i) => Number(((first + i) * step).toPrecision(12)));
-}
-
-// Clear a chart, and draw axes from 0 to `end` and around the scores. Returns the scales.
-function drawAxes(chart, end, scores, title, format = String) {
-  const width = widthOf(chart, 260), ticks = ticksOf(0, end, width < 600 ? 4 : 10), levels = ticksOf(Math.min(...scores), Math.max(...scores), 5);
-  const x = (value) => 58 + (value / ticks.at(-1)) * (width - 84), y = (score) => 214 - ((score - levels[0]) / (levels.at(-1) - levels[0])) * 202;
-  const label = (text, attributes) => make("text", { class: "mark", "text-anchor": "middle", ...attributes }, String(text));
-  chart.replaceChildren(
-    ...levels.flatMap((level) => [make("line", { class: "base", x1: 58, x2: width - 26, y1: y(level), y2: y(level) }), label(level, { x: 50, y: y(level) + 4, "text-anchor": "end" })]),
-    ...ticks.flatMap((tick) => [make("line", { class: "base", x1: x(tick), x2: x(tick), y1: 214, y2: 220 }), label(format(tick), { x: x(tick), y: 235 })]),
-    label(title, { x: (width + 32) / 2, y: 254 }),
-    label("score", { transform: "translate(12 113) rotate(-90)" }),
-  );
-  return { x, y };
-}
-
 class ScoreHistory {
   constructor() {
     this.evaluations = [];
@@ -73,7 +51,7 @@ class ScoreHistory {
     const span = Math.max(1, this.evaluations.at(-1).at - this.began);
     const [unit, length] = span > 7200 ? ["hours", 3600] : span > 120 ? ["minutes", 60] : ["seconds", 1];
     const timeOf = (one) => Math.max(0, one.at - this.began) / length;
-    const { x, y } = drawAxes(chart, span / length, scores, `${unit} since the start`);
+    const { x, y } = drawScoreAxes(chart, span / length, scores, `${unit} since the start`);
     const followed = this.evaluations.filter((one) => one.examples === size);
     let best = -Infinity;
     const steps = followed.map((one, i) => `${i ? "H" : "M"}${x(timeOf(one))}${i ? "V" : " "}${y((best = Math.max(best, one.score)))}`);

@@ -1,20 +1,10 @@
 // Live mesh status. GET /events sends JSON sections: all of them first, then only those that changed.
-// `state` holds the latest of each, and the page is redrawn on the next animation frame.
 // Names and values from other nodes and users are untrusted: render them as text, never as markup.
 "use strict";
 
 const CHANNELS = ["inference", "coordination", "telemetry", "real_time"];
-const HISTORY_S = 180;
-const narrow = matchMedia("(max-width: 640px)");
-const LABELLED = 24; // above this many nodes, only some are labelled
-const FLOWING = 60; // above this many busy links, animation is off
-const DRAWN_LINKS = 400;
 
-const state = { hello: null, members: [], moves: [], variables: [], changes: [], sessions: [], rounds: [], models: [], nodes: new Map(), rates: new Map() };
-const history = Object.fromEntries(CHANNELS.map((name) => [name, []])); // {at, rate, rtt}, sampled once per second
 const recentEvents = []; // {at, text, tone, whole, by}, newest first
-const shown = new Set([...CHANNELS, "models"]);
-let picked = null; // id of the selected node
 let before = null; // the previous snapshot of `detectEvents`
 
 // --- member lookup --------------------------------------------------------------------------------------------------
@@ -32,6 +22,24 @@ const loadOf = (member) => {
 
 // --- incoming updates -----------------------------------------------------------------------------------------------
 
+function showLink(is, text) {
+  set($("link"), "data-state", is);
+  setText($("link-text"), text);
+}
+
+function connect() {
+  const source = new EventSource("/events");
+  source.onopen = () => showLink("live", "live");
+  source.onmessage = (event) => take(JSON.parse(event.data));
+  source.onerror = () => {
+    showLink(source.readyState === EventSource.CLOSED ? "lost" : "opening", "connection lost, reconnecting");
+    // EventSource does not reconnect after an error response (too many viewers, a proxy).
+    if (source.readyState !== EventSource.CLOSED) return;
+    void checkSession();
+    setTimeout(connect, 3000);
+  };
+}
+
 function take(sections) {
   for (const [name, value] of Object.entries(sections)) {
     if (!name.startsWith("node:")) state[name] = value;
@@ -39,6 +47,7 @@ function take(sections) {
     else applyNodeStatus(value);
   }
   if (sections.members) state.members.sort((a, b) => natural(a.name, b.name));
+  if (sections.hello) setText($("me"), state.hello.name);
   detectEvents();
   draw();
 }

@@ -23,24 +23,13 @@ function drawTradeoff(runs, urlOf) {
   });
   choice.onchange = () => drawTradeoff(runs, urlOf);
   const [, shown] = groups.find(([key]) => key === choice.value) ?? groups[0];
-  drawScoreAgainstCost($("tradeoff-chart"), shown.map((run) => ({ ...run, cost: run.cost_usd, label: labelOf(run), open: () => location.assign(urlOf(run)) })));
+  drawScoreAgainstCost($("tradeoff-chart"), shown.map((run) => ({ ...run, cost: run.cost_usd, label: labelOf(run), open: () => location.assign(urlOf(run)) })), "dollars per run");
 }
 
 // shown: points, each with a score, an interval, a cost, a label, and `open`, which a click calls.
-function drawScoreAgainstCost(chart, shown) {
-  const width = widthOf(chart, 260);
-  const scores = shown.flatMap((point) => point.interval ?? [point.score]), low = Math.min(...scores), high = Math.max(...scores, low + 1);
-  const most = Math.max(...shown.map((point) => point.cost)) || 1;
-  const x = (cost) => 62 + (cost / most) * (width - 92), y = (score) => 222 - ((score - low) / (high - low)) * 204;
-  chart.replaceChildren();
-  for (const share of [0, 0.5, 1]) {
-    const score = low + share * (high - low);
-    chart.append(
-      make("line", { class: "base", x1: 46, x2: width - 14, y1: y(score), y2: y(score) }),
-      make("text", { class: "mark", x: 40, y: y(score) + 4, "text-anchor": "end" }, score.toFixed(1)),
-      make("text", { class: "mark", x: x(share * most), y: 250, "text-anchor": "middle" }, usd(share * most)),
-    );
-  }
+function drawScoreAgainstCost(chart, shown, costTitle) {
+  const scores = shown.flatMap((point) => point.interval ?? [point.score]), { width } = chart.getBoundingClientRect();
+  const { x, y } = drawScoreAxes(chart, Math.max(...shown.map((point) => point.cost)), scores, costTitle, usd);
   const labelled = [];
   for (const point of [...shown].sort((a, b) => b.score - a.score)) {
     const isBeaten = shown.some((other) => other.score >= point.score && other.cost <= point.cost && (other.score > point.score || other.cost < point.cost));

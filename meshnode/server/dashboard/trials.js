@@ -82,7 +82,7 @@ function drawCourse(candidates, spent, pick, picked) {
   if (!ended.length) return;
   ended.sort((a, b) => at(a) - at(b) || a.number - b.number);
   const scores = ended.map((one) => one.score), end = Math.max(at(ended.at(-1)), isPriced ? spent : 1);
-  const { x, y } = drawAxes(chart, end, scores, isPriced ? "dollars spent" : "trial", isPriced ? usd : (tick) => (Number.isInteger(tick) ? tick : ""));
+  const { x, y } = drawScoreAxes(chart, end, scores, isPriced ? "dollars spent" : "trial", isPriced ? usd : (tick) => (Number.isInteger(tick) ? tick : ""));
   let best = -Infinity, line = "";
   const dots = ended.map((one) => {
     const isDropped = one.status === "dropped", isBetter = !isDropped && one.score > best;
@@ -103,7 +103,7 @@ function drawModelTradeoff(points, pick) {
   if (priced.length < 2) return;
   drawScoreAgainstCost($("models-chart"), priced.map((one) => ({
     ...one, cost: one.usd_per_1000, label: `${one.model ?? "own model"}, trial ${one.trial}`, open: () => pick(one.trial),
-  })));
+  })), "dollars per 1,000 calls");
 }
 
 // `run` must have been requested for this trial, so that it has the trial's diff.

@@ -1,6 +1,6 @@
-"""Serves the live dashboard at `/` and the run browser at `/runs`.
+"""Serves the dashboard: current work at `/`, the run browser at `/runs`, and nodes, Raft and channels at `/mesh`.
 
-Both are static files in this package, with no build step or external resources.
+All are static files in this package, with no build step or external resources.
 """
 
 from __future__ import annotations
@@ -22,35 +22,19 @@ POLICY = (
     "frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
 )
 _HTML, _CSS, _SCRIPT = "text/html; charset=utf-8", "text/css; charset=utf-8", "text/javascript; charset=utf-8"
-_SCRIPTS = (
-    "page.js",
-    "sign-in.js",
-    "state.js",
-    "mesh.js",
-    "models.js",
-    "costs.js",
-    "ecosystems.js",
-    "advice.js",
-    "evaluations.js",
-    "detached.js",
-    "editor.js",
-    "dashboard.js",
-    "rows.js",
-    "trials.js",
-    "scores.js",
-    "job.js",
-    "beside.js",
-    "tradeoff.js",
-    "runs.js",
-)
+_FOLDER = files("meshnode.server") / "dashboard"
+_ASSET_TYPES = {"css": _CSS, "js": _SCRIPT, "svg": "image/svg+xml"}
 _FILES = {
     "/": ("index.html", _HTML),
+    "/mesh": ("mesh.html", _HTML),
     "/runs": ("runs.html", _HTML),
     "/runs/{run}": ("runs.html", _HTML),
     "/runs/{run}/beside/{other}": ("runs.html", _HTML),
-    **{f"/{name}": (name, _CSS) for name in ("dashboard.css", "runs.css")},
-    **{f"/{name}": (name, _SCRIPT) for name in _SCRIPTS},
-    "/icon.svg": ("icon.svg", "image/svg+xml"),
+    **{
+        f"/{file.name}": (file.name, _ASSET_TYPES[suffix])
+        for file in _FOLDER.iterdir()
+        if (suffix := file.name.rpartition(".")[2]) in _ASSET_TYPES
+    },
 }
 
 
@@ -66,7 +50,7 @@ def routes(node: ServedNode | None = None) -> list[Route]:
 
 def _sender(name: str, media_type: str) -> Callable[[Request], Awaitable[Response]]:
     async def send(_: Request) -> Response:
-        content = (files("meshnode.server") / "dashboard" / name).read_bytes()
+        content = (_FOLDER / name).read_bytes()
         return Response(content, media_type=media_type, headers={"content-security-policy": POLICY})
 
     return send

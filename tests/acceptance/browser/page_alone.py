@@ -61,6 +61,12 @@ def variable(name: str, value: Any, kind: str = "str") -> dict[str, Any]:
     return {"name": name, "value": value, "type": kind, "version": 1, **bounds}
 
 
+def listed_run(name: str, **more: Any) -> dict[str, Any]:
+    """Build an entry of `/data/runs`, using the name as its ID and program."""
+    fields = {"run_id": name, "program": name, "kind": "evaluation", "state": "done", "standing": "done", "created": 1}
+    return {**fields, "score": None, "examples": None, "node": "alpha", "node_name": "alpha", **more}
+
+
 def show(
     page: Page,
     sections: dict[str, Any],
@@ -70,13 +76,16 @@ def show(
 ) -> None:
     """Open the dashboard with `sections` as the mesh status.
 
-    `responses` maps paths to JSON responses; `refusals` maps paths to error statuses.
+    `responses` maps paths, optionally with their first parameter, to JSON responses.
+    `refusals` maps paths to error statuses.
     """
     fields = {"hello": {"name": "alpha", "node_id": "alpha", "mesh_id": "m", "edits": False}, **sections}
     known = {**DEFAULT_RESPONSES, **(responses or {})}
 
     def respond(route: Route) -> None:
-        requested = urlsplit(route.request.url).path
+        url = urlsplit(route.request.url)
+        specific = f"{url.path}?{url.query.partition('&')[0]}"
+        requested = specific if specific in known else url.path
         if requested == "/events":
             route.fulfill(content_type="text/event-stream", body=f"retry: 600000\ndata: {json.dumps(fields)}\n\n")
         elif refusals and requested in refusals:
@@ -89,7 +98,7 @@ def show(
 
     page.route(f"{ADDRESS}/**", respond)
     page.goto(f"{ADDRESS}{path}")
-    if path == "/":
+    if path in ("/", "/mesh"):
         page.wait_for_function("state.hello && !frame")  # received and drawn
 
 

@@ -98,6 +98,8 @@ def test_a_model_is_tried_from_the_page(
     assert page.evaluate("document.documentElement.scrollWidth") == 375
     assert key not in page.content()
 
+    graph = page.context.browser.new_page(reduced_motion="reduce")
+    graph.goto(f"http://{node.ready['http']}/mesh")
     page.fill("#ask-question", "Why is the sky blue?")
     page.fill("#ask-key", key)
     page.focus("#ask-question")
@@ -105,7 +107,7 @@ def test_a_model_is_tried_from_the_page(
     # The first word appears while the second is pending, and the graph shows the request's route.
     expect(page.locator("#ask-answer")).to_have_text("Because ")
     expect(row).to_contain_text("1/4")
-    expect(page.locator("#mesh .link.models title")).to_contain_text("asks, models: calls in flight 1")
+    expect(graph.locator("#mesh .link.models title")).to_contain_text("asks, models: calls in flight 1")
     environment = {**os.environ, "COLUMNS": "120"}
     top = COMMANDS.run("top", "--once", "--node", node.ready["http"], env=environment, cwd=ROOT, timeout_s=PATIENCE_S)
     assert re.search(r"small +with-model +ok +1/4 ", top.stdout), top.stdout + top.stderr
@@ -113,7 +115,8 @@ def test_a_model_is_tried_from_the_page(
     expect(page.locator("#ask-answer")).to_have_text(f"Because {MARKUP} scatters.")
     expect(page.locator("#ask-about")).to_contain_text("with-model/small · first token")
     expect(page.locator("#ask-about")).to_contain_text("2 tokens")
-    expect(page.locator("#mesh .link.models")).to_have_count(0)
+    expect(graph.locator("#mesh .link.models")).to_have_count(0)
+    graph.close()
     expect(page.locator("#cost-rows tr")).to_contain_text("small")
     expect(page.locator("#cost-rows tr td").nth(2)).to_have_text("1")
     assert server.stub.asked[-1].json["messages"] == [{"role": "user", "content": "Why is the sky blue?"}]

@@ -79,8 +79,8 @@ def page(browser: Browser, complaints: list[str]) -> Iterator[Page]:
     page.close()
 
 
-def open_dashboard(page: Page, node: RunningNode) -> None:
-    page.goto(f"http://{node.http}/")
+def open_dashboard(page: Page, node: RunningNode, path: str = "/mesh") -> None:
+    page.goto(f"http://{node.http}{path}")
     page.wait_for_selector("#link[data-state=live]", timeout=PATIENCE_MS)
 
 
@@ -198,10 +198,13 @@ def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaint
 
     wait_until(lambda: validators() == 4, "node-2 to know the slots of all nodes")
     mesh.meshnode("demos", "select", "slow_reverse", str(examples), "-k", "1", "--node", "node-2")
-    decided = page.locator("#rounds .round", has_text="reverse")
+    overview = page.context.browser.new_page()
+    open_dashboard(overview, mesh.nodes[0], "/")
+    decided = overview.locator("#rounds .round", has_text="reverse")
     expect(decided.locator(".pill")).to_have_text("decided by the mesh", timeout=PATIENCE_MS)
     expect(decided.locator(".certificate")).to_contain_text("of 4 signed in iteration", timeout=PATIENCE_MS)
     expect(decided.locator(".validators .signed")).not_to_have_count(0)
+    overview.close()
 
     with meshnode.connect(mesh.nodes[0].seed) as client, client.session(ttl_s=60) as session:
         session.variables.register("attempt", int, 1)

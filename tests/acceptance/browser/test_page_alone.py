@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.acceptance.browser.page_alone import member, node_status, push_update, show, variable
+from tests.acceptance.browser.page_alone import listed_run, member, node_status, push_update, show, variable
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 
 if TYPE_CHECKING:
@@ -33,7 +33,9 @@ def test_long_value_is_truncated_and_expandable(
 
     text = "\n".join(f"Line {number} of a prompt that goes on." for number in range(1700))[:65_536]
     change = {"name": "prompt", "what": "set", "value": text, "writer": "alpha", "wall_ms": 1, "version": 2}
-    show(page, {"members": [member("alpha")], "variables": [variable("prompt", text)], "changes": [change]})
+    show(
+        page, {"members": [member("alpha")], "variables": [variable("prompt", text)], "changes": [change]}, path="/mesh"
+    )
     for selector in ("#variables .value", "#lately li"):
         shown = page.locator(selector)
         expect(shown).to_contain_text("Line 0 of a prompt")
@@ -70,7 +72,7 @@ def test_dead_or_silent_node_is_not_shown_as_busy(
     def rings() -> list[str]:
         return page.locator("#mesh .node .work").evaluate_all("all => all.map(one => one.style.opacity)")
 
-    show(page, mesh_status(1, *names))
+    show(page, mesh_status(1, *names), path="/mesh")
     push_update(page, mesh_status(2, *names))
     expect(page.locator("#mesh .link.busy")).to_have_count(3)
     assert rings() == ["1", "1", "1"]
@@ -94,7 +96,7 @@ def test_membership_history_survives_a_reload(
     from playwright.sync_api import expect
 
     died = {"node_id": "gamma", "name": "gamma", "state": "dead", "before": "alive", "wall_ms": 1, "late": False}
-    show(page, {"members": [member("alpha"), member("gamma", "dead")], "moves": [died]})
+    show(page, {"members": [member("alpha"), member("gamma", "dead")], "moves": [died]}, path="/mesh")
     expect(page.locator("#lately li")).to_contain_text("gamma is dead")
     expect(page.locator("#said")).to_be_empty()  # past events are not announced
     push_update(page, {"moves": [died, {**died, "state": "alive", "before": "dead", "wall_ms": 2}]})
@@ -120,11 +122,11 @@ def test_evaluation_links_to_its_run_if_stored(
 ) -> None:
     from playwright.sync_api import expect
 
-    done = {"state": "done", "done": 9, "total": 9, "failed": 0, "score": 50.0, "nodes": {"alpha": 9}, "rate": 1.0}
+    done = {"state": "running", "done": 9, "total": 19, "failed": 0, "score": 50.0, "nodes": {"alpha": 9}, "rate": 1.0}
     runs = {"here": "alpha", "there": "beta", "gone": None, "unkept": None}
     evaluations = [{**done, "number": i, "program": name, "run": name} for i, name in enumerate(runs)]
     evaluations[-1]["run"] = None
-    stored = [{"run_id": name, "node": node} for name, node in runs.items() if node]
+    stored = [listed_run(name, node=node, standing="running") for name, node in runs.items() if node]
     sections = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1, evaluations=evaluations)}
     show(page, sections, {"/data/runs": stored})
     link = page.locator("#evaluations").get_by_role("link")
@@ -153,7 +155,11 @@ def test_bidi_value_does_not_reorder_the_following_text(page: Page) -> None:  # 
     page.set_viewport_size({"width": 2400, "height": 900})
     for value in ("abc \u202e def", "abc \u2069\u202e def", "abc \u2067 def", "\u05d0\u05d1"):
         change = {"name": "note", "what": "set", "value": value, "writer": "w", "wall_ms": 1, "version": 2}
-        show(page, {"members": [member("alpha")], "variables": [variable("note", value)], "changes": [change]})
+        show(
+            page,
+            {"members": [member("alpha")], "variables": [variable("note", value)], "changes": [change]},
+            path="/mesh",
+        )
         event_text = page.locator("#lately li span").first
         assert (
             event_text.evaluate(POSITION, "(")
@@ -167,7 +173,7 @@ def test_long_names_fit_the_graph_without_overlapping(page: Page, width: int) ->
     names = [f"{letter}-{'long-name-of-a-node-' * 3}"[:64] for letter in "abcdefg"]
     page.set_viewport_size({"width": width, "height": 900})
     for count in (2, 4, 7):
-        show(page, {"members": [member(name) for name in names[:count]]})
+        show(page, {"members": [member(name) for name in names[:count]]}, path="/mesh")
         shown = page.locator("#member-rows .name").all()
         assert [one.get_attribute("title") for one in shown] == names[:count]
         diagram = page.locator("#mesh").bounding_box()

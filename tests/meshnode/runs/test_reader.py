@@ -11,7 +11,7 @@ import meshnode.runs
 from meshnode.cli.runs import commands as cli_runs
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.stored_row import split
+from meshnode.evaluation.labels import split
 from meshnode.evaluation.table_export import CsvLines, error_line
 from meshnode.runs import KeptRun
 from meshnode.runs.store import open_runs
@@ -104,7 +104,7 @@ def test_a_failed_row_shows_its_expected_output(url, capsys):
         ["3", "0", "boom", "BOOM"]
     ]
     assert split({"text": "x", "label": "y"}, None, ["label"]) == ({"text": "x"}, {"label": "y"}, None)
-    assert split({"text": "x"}, None) == ({"text": "x"}, None, None)
+    assert split({"text": "x"}, None, ["label"]) == ({"text": "x"}, None, None)
 
 
 async def test_scores_from_different_metrics_are_not_compared(url, capsys):

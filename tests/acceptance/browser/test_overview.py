@@ -1,0 +1,86 @@
+"""Browser tests of the dashboard's first page, and of chart axes, with mocked node responses."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.acceptance.browser.page_alone import listed_run, member, node_status, push_update, show
+from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.test_page_alone import OFFER
+
+ALONE = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1)}
+JOB = {
+    "run": "tuning", "name": "", "kind": "job", "program": "tune.py", "metric": "", "status": "running", "reason": "",
+    "owner": "alpha", "by": "", "done": 40, "total": 0, "score": 61.5, "budget": 20, "spent_usd": 5, "progress": None,
+}  # fmt: skip
+
+
+def headings(page):  # noqa: F811
+    return page.locator("main h2:visible")
+
+
+@pytest.mark.parametrize(
+    ("path", "shown"), [("/", ["Nothing has run yet"]), ("/mesh", ["Mesh", "Consensus", "Members"])]
+)
+def test_empty_panels_are_hidden(page, complaints, path, shown):  # noqa: F811
+    from playwright.sync_api import expect
+
+    show(page, ALONE, path=path)
+    expect(headings(page)).to_have_text(shown)
+    assert complaints == []
+
+
+def test_work_comes_before_models_and_budgets(page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    runs = [
+        listed_run("tuning", kind="job", standing="running"),
+        listed_run("gepa", kind="job", score=80.0),
+        listed_run("search", kind="optimisation", score=72.5, spent={"usd": 1.25, "unpriced_calls": 0}),
+    ]
+    budget = {"for": "user", "name": "alice", "budget_usd": 50, "budget_per": "day", "spent_usd": 10}
+    responses = {
+        "/detached-runs": [JOB],
+        "/data/runs": runs,
+        "/models/spent?by=run": [{"run": "gepa", "usd": 3.5, "unpriced_calls": 0}],
+        "/models/limits": {"limits": [budget], "waiting": {}},
+    }
+    show(page, {**ALONE, "models": [OFFER]}, responses)
+    expect(headings(page)).to_have_text(
+        ["Queued and running", "Recent runs and jobs", "Models", "Spend and budgets", "Try a model"]
+    )
+    expect(page.locator("#detached li")).to_contain_text("best score 61.50 · spent $5.00 · budget $20.00")
+    expect(page.locator("#recent-rows tr")).to_contain_text(["done80.00$3.50", "done72.50$1.25"])
+    expect(page.locator("#recent-rows tr")).to_have_count(2)
+    assert page.get_by_label("Budget spent by user alice").evaluate("bar => bar.position") == 0.2
+    page.set_viewport_size({"width": 375, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth") == 375
+    assert complaints == []
+
+
+def test_a_lost_quorum_is_reported_on_the_first_page(page):  # noqa: F811
+    from playwright.sync_api import expect
+
+    show(page, ALONE)
+    expect(page.locator("#mesh-trouble")).to_be_hidden()
+    status = node_status("alpha", 2, voters=["alpha", "beta"])
+    push_update(page, {"members": [member("alpha"), member("beta", "dead")], "node:alpha": status})
+    expect(page.locator("#mesh-trouble")).to_contain_text("Only 1 of 2 voters are up")
+    expect(page.locator("#mesh-trouble")).to_contain_text("beta is down")
+
+
+def test_charts_have_axes(page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    show(page, ALONE, path="/mesh")
+    push_update(page, {"node:alpha": node_status("alpha", 2)})
+    labels = page.locator(".chart.inference svg").first.locator("text")
+    expect(labels).to_have_text(["0", "50", "-3 min", "-2 min", "-1 min", "now"])
+
+    common = {"program": "qa", "metric": "exact", "data": "abcdef", "examples": 10}
+    runs = [listed_run(name, score=20.0 * cost, cost_usd=cost, **common) for cost, name in enumerate("ab", 1)]
+    show(page, {}, {"/data/runs": runs}, path="/runs")
+    expect(page.locator("#tradeoff-chart text")).to_contain_text(
+        ["20", "40", "$0", "$2.00", "dollars per run", "score"]
+    )
+    assert complaints == []
