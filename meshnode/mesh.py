@@ -39,6 +39,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     races: its release can take over an optimisation that races its candidates.
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
     applies_state_model: its release knows the key "mesh_model" of a program's state.
+    offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.
     started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
 
@@ -69,6 +70,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     retiring: bool = False
     applies_state_model: bool = False
     started: int = 0
+    offers_digest: str = ""
 
 
 class MemberChange(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Mesh-wide model access: any node can call a model that another node offers, without seeing its API key.
 
     request_types     requests, responses and the `Backend` interface that all layers share
-    service           serves peers' requests and advertises this node's models
+    service           the interface to all models; loads and reloads this node's endpoints
     routing           picks an endpoint for each request, with retry and failover
     endpoints         this node's endpoints, and those of its peers
     middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight

@@ -10,9 +10,7 @@ To send a raw vendor request body, use `await node.models.ask(Call("small", "cha
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
@@ -22,18 +20,14 @@ import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
-from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
-from meshnode.mesh import Caller, Member, Mesh
+from meshnode.errors import ConfigError, MeshTimeout, UnknownMethod
+from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
 from meshnode.models.endpoints import discovery
 from meshnode.models.endpoints.local import Endpoint
 from meshnode.models.endpoints.peer_requests import LocalEndpoint, PeerRequests
-from meshnode.models.endpoints.remote import (
-    RemoteEndpoints,
-)
 from meshnode.models.endpoints.vendor_models import (
     MAX_OPENED,
     UNUSED_S,
@@ -59,12 +53,12 @@ from meshnode.models.routing.advertisements import (
     NodeOffers,
     Offer,
     no_such_model,
-    pack_offers,
-    unpack_offers,
 )
+from meshnode.models.routing.advertiser import Advertiser, OfferGossip
 from meshnode.models.routing.catalog import ModelCatalog
 from meshnode.models.routing.dispatch import ModelDispatcher
 from meshnode.models.routing.model_groups import ModelGroup
+from meshnode.models.routing.peer_offers import PeerOffers
 from meshnode.models.routing.retry_waiters import GetRetryWaiters
 from meshnode.models.routing.server_pool import ServerPool
 from meshnode.models.routing.upstream_identity import Upstream, UpstreamDirectory
@@ -80,19 +74,13 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.models")
 
-ADVERTISE_INTERVAL_S = 0.5  # minimum interval between advertisements, in a small mesh
-REFRESH_S = 15.0
-FETCH_OFFERS_TIMEOUT_S = 5.0  # timeout for fetching all offers from a member
-NEW_NODE_TIMEOUT_S = 2.0  # how long a request for an unknown model waits for the offers of new nodes
-MAX_NEW_NODES = 8
 DISCOVER_S = 15.0
-MAX_LEFT = 1000
 
 
 class Models:
     """The model service behind `node.models`.
 
-    broadcast: broadcasts a payload by gossip. cache: the shared response cache. spans: the trace sink, or None.
+    gossip: spreads this node's offers. cache: the shared response cache. spans: the trace sink, or None.
     """
 
     def __init__(
@@ -101,32 +89,26 @@ class Models:
         node_id: str,
         config: ModelConfigSource,
         *,
-        broadcast: Callable[[bytes], None],
+        gossip: OfferGossip,
         cache: Cache | None = None,
         spans: SpanRecorder | None = None,
     ) -> None:
         self._mesh = mesh
         self._node_id = node_id
         self._config = config
-        self._broadcast = broadcast
         self._spans = spans
         self._cache = cache
         self._endpoints: dict[str, LocalEndpoint] = {}
         self._limited: dict[str, Rules] = {}  # locally configured user and program limits
-        self._gone: dict[str, Offer] = {}  # withdrawn offers that peers may still hold
         self._opened_at: dict[str, float] = {}  # the endpoints that were opened from a vendor's wildcard
         self._retiring: set[asyncio.Task[None]] = set()
-        self._peers = RemoteEndpoints(mesh, lambda: self._names)
+        self.peer_offers = PeerOffers(mesh, node_id, self._wake)
+        self.advertiser = Advertiser(gossip, self.peer_offers, self._own_offers)
+        self._peers = self.peer_offers.endpoints
         self.catalog = ModelCatalog(mesh, self._endpoints, self._peers)
-        self._names: dict[str, str] = {}  # live members' names by node id
-        self._left: set[str] = set()  # ids of departed members; bounded by MAX_LEFT
-        self._new_nodes: deque[str] = deque(maxlen=MAX_NEW_NODES)  # ids of nodes whose offers may not have arrived
-        self._leaving = False
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
-        self._changed = asyncio.Event()
-        self._offers_fetched = asyncio.Event()  # set after the initial fetch of peers' offers
-        self._peer_requests = PeerRequests(mesh, self._endpoints, lambda: self._leaving)
+        self._peer_requests = PeerRequests(mesh, self._endpoints, lambda: self.advertiser.is_leaving)
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
@@ -145,8 +127,8 @@ class Models:
 
     @cached_property
     def _dispatcher(self) -> ModelDispatcher:
-        own, peers = self._endpoints.get, self._peers
-        return ModelDispatcher(own, peers.of, lambda: self._names, self._cache, self._spans, peers.absence)
+        own, peers, names = self._endpoints.get, self._peers, self.peer_offers.names
+        return ModelDispatcher(own, peers.of, lambda: names, self._cache, self._spans, peers.absence)
 
     async def ask(self, call: Call) -> Answer:
         """Send a request to any endpoint of its model in the mesh.
@@ -189,11 +171,7 @@ class Models:
 
     async def _look_for(self, model: str) -> None:
         """Wait for the offers of a model that is not known yet. Raises UnknownMethod, unless its node is down."""
-        with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
-            async with asyncio.timeout(FETCH_OFFERS_TIMEOUT_S):
-                await self._offers_fetched.wait()
-        if not self._is_known(model):
-            await asyncio.gather(*map(self._fetch_new_offers, list(self._new_nodes)))
+        await self.peer_offers.wait_for(model)
         if not await self._is_available(model) and not self._peers.absence(model):
             raise self._unknown(model)
 
@@ -210,8 +188,7 @@ class Models:
         """Return whether a model is known, or has now been opened by the nodes that offer its vendor."""
         if not self._is_known(model):
             for node_id, offers in (await open_everywhere(self._mesh, model, self.offers())).items():
-                if node_id != self._node_id:
-                    self._peers.merge(node_id, offers)
+                self.peer_offers.merge(node_id, offers)
         return self._is_known(model)
 
     def with_keys(self, secrets: Mapping[str, str]) -> JobModels:
@@ -236,7 +213,7 @@ class Models:
 
     def offers(self) -> list[tuple[str, Offer]]:
         """Return (node id, offer) for every local and remote endpoint, sorted by model."""
-        mine = [(self._node_id, endpoint.offer()) for endpoint in self._endpoints.values()]
+        mine = [(self._node_id, offer) for offer in self._own_offers()]
         return sorted([*mine, *self._peers.offers()], key=lambda one: (one[1].model, one[0]))
 
     def asked_by(self) -> dict[str, int]:
@@ -311,11 +288,9 @@ class Models:
             self._retire(name)
         self._opened_at = {name: self._opened_at[name] for name in opened}
         self._endpoints.update(made)
-        for name in made:
-            self._gone.pop(name, None)
         retried = [name for name, one in self._endpoints.items() if try_again and name not in made and one.try_again()]
         self._wake({*made, *retried})
-        self._changed.set()
+        self.advertiser.changed()
         return {
             "added": sorted(made.keys() - before.keys()),
             "changed": sorted(made.keys() & before.keys()),
@@ -325,7 +300,6 @@ class Models:
 
     def _retire(self, name: str) -> None:
         endpoint = self._endpoints.pop(name)
-        self._gone[name] = endpoint.offer()
         task = asyncio.get_running_loop().create_task(endpoint.retire())
         self._retiring.add(task)
         task.add_done_callback(self._retiring.discard)
@@ -339,9 +313,8 @@ class Models:
         if settings is not None and model not in self._endpoints and len(self._opened_at) < MAX_OPENED:
             self._endpoints |= self._build_endpoints({model: settings})
             self._opened_at[model] = time.monotonic()
-            self._gone.pop(model, None)
-            self._changed.set()
-        return [self._endpoints[model].offer()] if model in self._endpoints and not self._leaving else []
+            self.advertiser.changed()
+        return [self._endpoints[model].offer()] if model in self._endpoints and not self.advertiser.is_leaving else []
 
     def _close_unused(self) -> None:
         for name, opened_at in list(self._opened_at.items()):
@@ -358,19 +331,17 @@ class Models:
     def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, LocalEndpoint]:
         """Build endpoints for new or changed models."""
         made: dict[str, LocalEndpoint] = {}
+        changed = self.advertiser.changed
         for name, settings in wanted.items():
             endpoint: LocalEndpoint
             if settings.any_of:
-                changed = self._changed.set
                 endpoint = ModelGroup(
                     name, settings, self._node_id, changed, self._try_each, self._price_of, self._server_offers
                 )
             else:
                 servers = [self._build_server(name, one) for one in settings.servers()]
                 is_pool = len(servers) > 1
-                endpoint = (
-                    ServerPool(name, settings, self._node_id, self._changed.set, servers) if is_pool else servers[0]
-                )
+                endpoint = ServerPool(name, settings, self._node_id, changed, servers) if is_pool else servers[0]
             known = self._endpoints.get(name)
             if known is None or not known.has_same_settings(endpoint):
                 made[name] = endpoint
@@ -381,7 +352,7 @@ class Models:
         def limited(throttle: Throttle) -> BackendMiddleware:
             return lambda backend: with_limits(backend, name, settings, self.limits, self.spending, throttle)
 
-        return Endpoint(name, settings, self._node_id, self._changed.set, limited)
+        return Endpoint(name, settings, self._node_id, self.advertiser.changed, limited)
 
     def _configures(self, account: str) -> bool:
         """Return whether this node's config limits the account."""
@@ -417,74 +388,23 @@ class Models:
 
     # Advertisements.
 
-    def on_advertisement(self, node_id: str, payload: bytes) -> None:
-        """Handle a gossiped advertisement, ignoring late ones from departed nodes."""
-        if node_id == self._node_id or node_id in self._left:
-            return
-        try:
-            self._wake(self._peers.merge(node_id, unpack_offers(payload)))
-        except UNDECODABLE:
-            log.debug("cannot decode a model advertisement", peer=node_id)
-
     async def track_peers(self) -> None:
-        """Fetch all offers from one member, then track membership changes until cancelled."""
-        changes = self._mesh.watch()
-        self._names = {member.node_id: member.name for member in self._mesh.members()}
-        started = {member.node_id: member.started for member in self._mesh.members()}
-        for member in self._mesh.members():
-            self._add_new_node(member)
-        try:
-            await self._fetch_offers()
-        finally:
-            self._offers_fetched.set()
-        async for change in changes:
-            member = change.member
-            if member.state in ("dead", "left"):
-                self._peers.forget(member.node_id, has_crashed=member.state == "dead")
-                self._names.pop(member.node_id, None)
-                started.pop(member.node_id, None)
-                if not self._peer_requests.in_flight[member.node_id]:
-                    del self._peer_requests.in_flight[member.node_id]
-                if len(self._left) > MAX_LEFT:
-                    self._left.clear()
-                self._left.add(member.node_id)
-                continue
-            self._names[member.node_id] = member.name
-            self._left.discard(member.node_id)
-            has_restarted = started.get(member.node_id, member.started) != member.started
-            started[member.node_id] = member.started
-            if has_restarted:  # its old offers would outrank the new ones if its clock was set back
-                self._peers.forget(member.node_id)
-            if member.state == "alive" and (has_restarted or change.before != "alive"):
-                self._changed.set()  # a new or returning member needs our offers
-                self._add_new_node(member)
-
-    def _add_new_node(self, member: Member) -> None:
-        is_peer = member.role == "node" and member.state == "alive" and member.node_id != self._node_id
-        if is_peer and member.node_id not in self._new_nodes:
-            self._new_nodes.append(member.node_id)
+        """Follow other nodes' offers, until cancelled."""
+        await self.peer_offers.track(self.advertiser.on_member_joined, self._peer_requests.forget)
 
     async def run_advertiser(self) -> None:
-        """Advertise this node's models on change and periodically, until cancelled."""
-        while True:
-            self._changed.clear()
-            self._close_unused()
-            if self._endpoints or self._limited:
-                self.limits.declare()
-            self._advertise()
-            # Scale the interval so that traffic per node stays constant as the mesh grows.
-            await asyncio.sleep(ADVERTISE_INTERVAL_S * max(1, len(self._names) // 10))
-            try:
-                async with asyncio.timeout(REFRESH_S if self._endpoints or self._gone else None):
-                    await self._changed.wait()
-            except TimeoutError:
-                pass
+        """Advertise changes to this node's models, until cancelled."""
+        await self.advertiser.run(self._maintain)
+
+    def _maintain(self) -> None:
+        self._close_unused()
+        if self._endpoints or self._limited:
+            self.limits.declare()
 
     def withdraw(self, admits: Callable[[Origin], bool]) -> None:
         """Stop offering models to peers, and restrict the gateway to the requests that `admits` accepts."""
-        self._leaving = True
         self.admits = admits
-        self._advertise()
+        self.advertiser.leave()
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until this node's endpoints are idle, then return its leases and hand over its spend records."""
@@ -498,44 +418,12 @@ class Models:
         except TimeoutError:
             log.warning("timed out draining model requests", calls=self._peer_requests.in_flight.total())
 
-    def _advertise(self) -> None:
-        try:
-            for payload in pack_offers(self._current_offers()):
-                self._broadcast(payload)
-        except MeshError as error:
-            log.debug("could not advertise models", error=str(error))  # gossip queue is full; retried soon
+    def _own_offers(self) -> list[Offer]:
+        return [endpoint.offer() for endpoint in self._endpoints.values()]
 
-    def _current_offers(self) -> list[Offer]:
-        own = [endpoint.offer() for endpoint in self._endpoints.values()]
-        gone = list(self._gone.values())
-        return [_gone(offer) for offer in (*own, *gone)] if self._leaving else [*own, *map(_gone, gone)]
-
-    async def _fetch_offers(self) -> None:
-        for member in self._mesh.members():
-            if member.node_id == self._node_id or member.state != "alive":
-                continue
-            try:
-                known = await self._mesh.request(member.node_id, GetOffers(), timeout_s=FETCH_OFFERS_TIMEOUT_S)
-            except MeshError:
-                continue  # an older or departing node; try the next
-            for one in known:
-                if one.node_id != self._node_id:
-                    self._peers.merge(one.node_id, one.offers)
-            return
-
-    async def _fetch_new_offers(self, node_id: str) -> None:
-        """Ask a new or returning node for its offers, once. It is ready before gossip has delivered them."""
-        if node_id not in self._left:
-            with contextlib.suppress(MeshError):
-                for one in await self._mesh.request(node_id, GetOffers(), timeout_s=NEW_NODE_TIMEOUT_S):
-                    if one.node_id == node_id and node_id not in self._left:
-                        self._wake(self._peers.merge(node_id, one.offers))
-        if node_id in self._new_nodes:  # not earlier, so that concurrent requests wait too
-            self._new_nodes.remove(node_id)
-
-    def _handle_offers(self, _: GetOffers, __: Caller) -> list[NodeOffers]:
-        mine = [endpoint.offer() for endpoint in self._endpoints.values()]
-        return [*self._peers.snapshot(), NodeOffers(self._node_id, mine)]
+    def _handle_offers(self, request: GetOffers, caller: Caller) -> list[NodeOffers]:
+        own = self._own_offers() if caller.peer == self._node_id else list(self.advertiser.advertised.values())
+        return [*self._peers.snapshot(request.nodes), NodeOffers(self._node_id, own)]
 
     def _unknown(self, model: str) -> UnknownMethod:
         return no_such_model(model, {offer.model for _, offer in self.offers()})
@@ -544,7 +432,3 @@ class Models:
 def _count_task_cost(call: Call, _: BaseException | None, usage: Usage | None) -> None:
     if usage is not None and usage.money is not None:
         task_costs.add(call.origin.mark, MESH_MODEL_PREFIX + call.model, usage.money)
-
-
-def _gone(offer: Offer) -> Offer:
-    return Offer(offer.model, offer.version + 1, "gone")

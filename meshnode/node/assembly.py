@@ -30,6 +30,7 @@ from meshnode.models.cache import shard_bytes
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
 from meshnode.models.routing.advertisements import EVENT
+from meshnode.models.routing.advertiser import OfferGossip
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import WorkerSocket
 from meshnode.node.certificate_expiry import CertificateExpiry
@@ -246,17 +247,16 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _models(self, membership: Membership, cache: LmCache | None) -> Models:
         events, node_id = membership.events, self.identity.node_id
-        models = Models(
-            self.mesh,
-            node_id,
-            self.config,
-            broadcast=lambda payload: events.send(EVENT, payload),
-            cache=cache,
-            spans=self.spans,
+        gossip = OfferGossip(
+            broadcast=partial(events.send, EVENT),
+            set_digest=membership.set_offers_digest,
+            backlog=lambda: membership.statistics()["queued_events"],
         )
-        events.on_event(EVENT, models.on_advertisement)
+        models = Models(self.mesh, node_id, self.config, gossip=gossip, cache=cache, spans=self.spans)
+        events.on_event(EVENT, models.peer_offers.on_advertisement)
         self.stack.push_async_callback(models.aclose)
         await models.reload()
+        models.advertiser.open()
         return models
 
     def _jobs(self, detached: DetachedRuns, models: Models, secured: MeshSecurity | None) -> Jobs:

@@ -109,6 +109,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         self.work.follow(self.home.state, self.variables.all)
         await self.ecosystems.start(self.home.state, self.variables.all)
         self.supervisor.start("track peers' models", self.models.track_peers)
+        self.supervisor.start("repair peers' models", self.models.peer_offers.repair)
         self.supervisor.start("own models", self.models.run_advertiser)
         self.supervisor.start("spend replication", self.models.replicate_spend)
         if config.role == "node":

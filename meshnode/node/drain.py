@@ -56,6 +56,9 @@ class Drain:
         parts.detached.ownership.drain()
         parts.work.withdraw()
         parts.models.withdraw(self._is_from_running_task)
+        # That may have changed our record. A leader that received it after the handover would take it for a return.
+        for voter in parts.replication.status().voters:
+            parts.membership.announce_to(voter)
         if in_flight := self._in_flight():
             log.info("draining before leaving the mesh", requests=in_flight, timeout_s=timeout_s)
         clock = asyncio.get_running_loop().time

@@ -87,6 +87,7 @@ class MemberEntry:
             retiring=about.retiring,
             applies_state_model=about.applies_state_model,
             started=record.started,
+            offers_digest=about.offers_digest,
         )
 
 

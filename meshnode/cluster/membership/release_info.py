@@ -18,8 +18,9 @@ from meshnode.mesh import VoterMode
 TAG = "meshnode.release"
 _UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
 _MAX_TAG_LENGTH = 64
+_DIGEST_LENGTH = 6
 _DIRECT_LINKS = "d"
-# The last field has a letter for the voter mode, one for each trait that applies, and one for `accepts_apps`.
+# The seventh field has a letter for the voter mode, one for each trait that applies, and one for `accepts_apps`.
 _VOTER_LETTERS: dict[VoterMode, str] = {"auto": "a", "always": "y", "never": "n"}
 _TRAIT_LETTERS = {
     "battery": "b",
@@ -40,7 +41,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
 
     format: the newest supported state machine format. app: the app's digest, if any. home: see `meshnode.mesh.Member`.
     slots: used until a load report arrives; those can be missed when hundreds of nodes join together, whereas records
-    reach everyone.
+    reach everyone. offers_digest: see `meshnode.mesh.Member`.
     """
 
     release: str = _UNTAGGED_RELEASE
@@ -59,6 +60,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     retiring: bool = False
     applies_state_model: bool = False
     races: bool = False
+    offers_digest: str = ""
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""
@@ -67,16 +69,18 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
         letters += "".join(letter for trait, letter in _TRAIT_LETTERS.items() if getattr(self, trait))
         letters += _ACCEPT_LETTERS[self.accepts_apps] if self.accepts_apps is not None else ""
         text += f" {_DIRECT_LINKS if self.direct_links else ''} {letters}"
+        if len(text) + 1 + len(self.offers_digest) <= _MAX_TAG_LENGTH:  # a longer tag would be ignored altogether
+            text += f" {self.offers_digest}"
         return {**tags, TAG: text.rstrip()}
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=4096)
 def parse_release_info(text: str) -> ReleaseInfo:
     """Parse a release tag. An empty string gives the defaults."""
     release, *rest = text.split(" ") if 0 < len(text) <= _MAX_TAG_LENGTH and text.isprintable() else [""]
     known = rest[0] if rest else ""
     understood = int(known) if known.isascii() and known.isdecimal() else FIRST
-    app, home, slots, links, letters = (*rest[1:6], "", "", "", "", "")[:5]
+    app, home, slots, links, letters, offers_digest = (*rest[1:7], *[""] * 6)[:6]
     counted = int(slots) if slots.isascii() and slots.isdecimal() else 0
     return ReleaseInfo(
         release or _UNTAGGED_RELEASE,
@@ -88,6 +92,7 @@ def parse_release_info(text: str) -> ReleaseInfo:
         next((mode for mode, letter in _VOTER_LETTERS.items() if letter in letters), None),
         **{trait: letter in letters for trait, letter in _TRAIT_LETTERS.items()},
         accepts_apps=next((accepts for accepts, letter in _ACCEPT_LETTERS.items() if letter in letters), None),
+        offers_digest=offers_digest if len(offers_digest) == _DIGEST_LENGTH else "",
     )
 
 

@@ -271,6 +271,10 @@ class Membership:
         """Gossip this node's state backend, in the format of `Member.home`."""
         self._update_release_info(home=home)
 
+    def set_offers_digest(self, digest: str) -> None:
+        """Gossip the digest of the models that this node offers."""
+        self._update_release_info(offers_digest=digest)
+
     def set_retiring(self, notify: Iterable[str]) -> None:
         """Gossip that this node leaves for good. The members in `notify` are told directly.
 

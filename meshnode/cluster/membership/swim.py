@@ -161,6 +161,7 @@ class Swim:
             "live": self._view.table.live + 1,
             "health": self.health.score,
             "queued": len(self._view.broadcasts),
+            "queued_events": len(self._view.broadcasts.user_events),
             "received": self.received,
             "claims_refused": self._view.refused,
             "refuted": self._view.refuted,

@@ -32,6 +32,11 @@ class PeerRequests:
         mesh.serve(HoldsResponse, self._handle_holds)
         mesh.serve(DeliveryBarrier, lambda _, __: True)
 
+    def forget(self, node_id: str) -> None:
+        """Drop a departed node's counter, unless it still has requests in flight."""
+        if not self.in_flight[node_id]:
+            del self.in_flight[node_id]
+
     async def aclose(self) -> None:
         """Stop reporting waits to peers."""
         await self._wait_reporter.aclose()

@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from time import monotonic
 from typing import Any, ClassVar
 
 import msgspec
 
 from channels.spec import INFERENCE
-from meshnode.core.config.vendors import vendors_for
 from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
 from meshnode.models.responses.sources import DeliveryQueue, Pump
-from meshnode.models.routing.advertisements import NodeOffers, Offer
+from meshnode.models.routing.advertisements import Offer
 from meshnode.models.routing.stored_responses import HoldsResponse
 from meshnode.programs.tasks.model_requests import clock_stopped
 
-MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
 #: Further requests to an endpoint queue on this node. If they filled the channel's window, they would poll for it and
 #: shut out evaluation tasks.
 MAX_FORWARDED = INFERENCE.in_flight * 7 // 8
@@ -170,91 +168,6 @@ class RemoteEndpoint:
             own = self._in_flight - 1  # the peer no longer counts this request
             self._reported_others, self._reported_at = max(0, part.in_flight - own), monotonic()
             self._advertised_others = None
-
-
-class RemoteEndpoints:
-    """Registry of other nodes' advertised models. Newer versions replace older ones.
-
-    names: returns live members' names by node id.
-    """
-
-    def __init__(self, mesh: Mesh, names: Callable[[], Mapping[str, str]]) -> None:
-        self._mesh = mesh
-        self._names = names
-        self._by_model: dict[str, dict[str, RemoteEndpoint]] = {}
-        self._count = 0
-        self._lost: dict[str, str] = {}  # by model, the name of the node that took its last endpoint down
-
-    def merge(self, node_id: str, offers: Iterable[Offer]) -> set[str]:
-        """Merge a node's offers, and return the models that became available there."""
-        available: set[str] = set()
-        for offer in offers:
-            endpoints = self._by_model.get(offer.model, {})
-            known = endpoints.get(node_id)
-            if known is not None and offer.version <= known.advertised.version:
-                continue
-            if offer.state == "gone":
-                # Stale gossip may re-add it, but its node keeps repeating the removal.
-                self._remove(offer.model, node_id)
-                continue
-            if offer.state == "ok" and (known is None or known.advertised.state != "ok"):
-                available.add(offer.model)
-            self._lost.pop(offer.model, None)
-            if known is not None:
-                known.update(offer)
-            elif self._count < MAX_ENDPOINTS:
-                self._by_model[offer.model] = endpoints
-                endpoints[node_id] = RemoteEndpoint(self._mesh, node_id, offer, self._names)
-                self._count += 1
-        return available
-
-    def forget(self, node_id: str, *, has_crashed: bool = False) -> None:
-        """Remove all endpoints of a departed node. After a crash, remember the models that only it offered."""
-        for model, endpoints in list(self._by_model.items()):
-            if has_crashed and endpoints.keys() == {node_id} and len(self._lost) < MAX_ENDPOINTS:
-                self._lost[model] = self._names().get(node_id, node_id)
-            self._remove(model, node_id)
-
-    def absence(self, model: str) -> str:
-        """Describe the outage that has left a model without endpoints; empty if there is none.
-
-        It ends when the model is offered again, or when a node of the same name is back without it.
-        """
-        if not self._lost:
-            return ""
-        for offered in (model, *(vendor.wildcard for vendor in vendors_for(model) if vendor.serves(model, None))):
-            if (name := self._lost.get(offered)) in self._names().values():
-                del self._lost[offered]
-            elif name is not None:
-                return f"{name}, the only node that offers the model {model!r}, is down; restart it, or add another"
-        return ""
-
-    def _remove(self, model: str, node_id: str) -> None:
-        endpoints = self._by_model.get(model, {})
-        if endpoints.pop(node_id, None) is not None:
-            self._count -= 1
-            if not endpoints:
-                del self._by_model[model]
-
-    def of(self, model: str) -> Mapping[str, RemoteEndpoint]:
-        """Return a model's endpoints by node id."""
-        return self._by_model.get(model, {})
-
-    def snapshot(self) -> list[NodeOffers]:
-        """Return all offers as advertised, grouped by node."""
-        by_node: dict[str, list[Offer]] = {}
-        for endpoints in self._by_model.values():
-            for node_id, endpoint in endpoints.items():
-                by_node.setdefault(node_id, []).append(endpoint.advertised)
-        return [NodeOffers(node_id, offers) for node_id, offers in sorted(by_node.items())]
-
-    def offers(self) -> list[tuple[str, Offer]]:
-        """Return (node id, offer) pairs, corrected by local observations."""
-        return [
-            (endpoint.node_id, endpoint.offer())
-            for endpoints in self._by_model.values()
-            for endpoint in endpoints.values()
-        ]
 
 
 class _Parts:

@@ -1,6 +1,8 @@
 """Chooses the endpoint that serves a model request.
 
-advertisements     each node's models and their health, spread by gossip
+advertisements     the messages that describe each node's models and their health
+advertiser         gossips changes to this node's offers
+peer_offers        tracks other nodes' offers, and repairs them by digest
 dispatch           single flight, tracing, retry and failover; `retry_waiters` tracks the requests in backoff
 load_balancer      picks one of a model's local and remote endpoints
 prefix_balancer    weighs load against prompt cache hits, using the hashes of `prompt_prefixes`

@@ -1,15 +1,17 @@
-"""Model advertisements: each node's models and their health, spread by gossip and attached to peer responses.
+"""Model advertisements: the messages that describe each node's models and their health.
 
 Offers are broadcast as user events (`meshnode.cluster.membership.user_events`), so nodes without model support relay
-them too. Changes are rate-limited, the full set is resent periodically, and a joining node fetches a snapshot from one
-member. API keys, addresses and upstream model names are never advertised.
+them too. `advertiser` sends them, and `peer_offers` receives them. API keys, addresses and upstream model names are
+never advertised.
 """
 
 from __future__ import annotations
 
 import time
+from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
+from operator import attrgetter
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgspec
@@ -65,11 +67,35 @@ class NodeOffers(msgspec.Struct, array_like=True, frozen=True):
 
 
 class GetOffers(Request[list[NodeOffers]], array_like=True, frozen=True):
-    """Request for all offers a member knows, sent by a node that has just joined."""
+    """Request for a member's own offers and those that it holds for `nodes`. None, and earlier releases, give all."""
 
     command: ClassVar[str] = "mesh.models.offered"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = list[NodeOffers]
+
+    nodes: list[str] | None = None
+
+
+#: Returns the fields of an offer that a digest covers: all but its version and load. Every release must compute the
+#: same digest, so a field that is appended to `Offer` cannot be added here.
+terms_of = attrgetter(
+    "model",
+    "state",
+    "places",
+    "hedge",
+    "usd_in",
+    "usd_out",
+    "chooses",
+    "upstream",
+    "timeout_s",
+    "servers",
+    "servers_failing",
+)
+
+
+def digest_of(offers: Iterable[Offer]) -> str:
+    """Return six characters that identify the terms of a node's offers."""
+    return b64encode(blake2b(_encode(sorted(map(terms_of, offers))), digest_size=6).digest()).decode()[:6]
 
 
 def fingerprint(*parts: str | bytes) -> bytes:

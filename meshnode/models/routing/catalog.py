@@ -15,7 +15,7 @@ from meshnode.errors import MeshError
 from meshnode.mesh import Mesh, Request
 from meshnode.models.endpoints.peer_requests import LocalEndpoint
 from meshnode.models.endpoints.profile import LOOKUP_TIMEOUT_S
-from meshnode.models.endpoints.remote import RemoteEndpoints
+from meshnode.models.endpoints.registry import RemoteEndpoints
 from meshnode.models.routing.load_balancer import RoutableEndpoint
 from meshnode.models.routing.model_groups import ModelGroup
 from meshnode.models.routing.server_pool import ServerPool

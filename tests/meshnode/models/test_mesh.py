@@ -15,9 +15,10 @@ import pytest
 import meshnode
 from meshnode.core.config.node import Config
 from meshnode.errors import ConfigError, InvalidInput, MeshTimeout, RemoteError, UnknownMethod
-from meshnode.models import service
 from meshnode.models.endpoints import discovery
 from meshnode.models.request_types import Call
+from meshnode.models.routing import peer_offers
+from meshnode.models.routing.advertiser import Advertiser
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from tests.meshnode.models.stub import Stub, chat_handler, completion, events, silence, streamed, whole
@@ -81,10 +82,11 @@ async def test_new_node_can_call_a_remote_model_immediately() -> None:
 async def test_a_new_nodes_model_can_be_called_before_its_advertisement_arrives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(service.Models, "_advertise", lambda _: None)
-    monkeypatch.setattr(service, "NEW_NODE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(Advertiser, "_send", lambda *_, **__: None)
+    monkeypatch.setattr(peer_offers, "REPAIR_DELAY_S", 600.0)
+    monkeypatch.setattr(peer_offers, "NEW_NODE_TIMEOUT_S", 60.0)
     async with Stub(completion("hello")) as stub, mesh({}) as (server,):
-        await server.models._offers_fetched.wait()
+        await server.models.peer_offers._fetched.wait()
         models, seeds = {"small": {"base": stub.base}}, [server.ready["gossip"]]
         config = Config(port=0, http=False, seeds=seeds, models=models, outbound_only=True, gossip_profile="local")
         async with Node(config):

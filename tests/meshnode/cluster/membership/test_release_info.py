@@ -25,6 +25,7 @@ from tests.simulation.membership import make_record
         ReleaseInfo("0.3.0", 3, "", "?"),
         ReleaseInfo("0.3.0", 3, "", "", 8),
         ReleaseInfo("0.3.0", 4, voter="never"),
+        ReleaseInfo("0.3.0", 4, offers_digest="a+b/c9"),
         ReleaseInfo("0.3.0", 4, voter="always", battery=True, outbound_only=True),
         ReleaseInfo("0.3.0.dev12", 4, "5be0c1d2a9f4", "c0ffeec0ffee", 65536, True, "auto", True, True, True, True),
     ],
@@ -34,6 +35,11 @@ def test_release_info_round_trips(about: ReleaseInfo) -> None:
     assert parse_release_info(text) == about
     release, _, *rest = text.split(" ")  # as parsed by a release without state backends
     assert (release, rest[0] if rest else "") == (about.release, about.app)
+
+
+def test_a_digest_that_would_make_the_tag_too_long_is_left_out() -> None:
+    about = ReleaseInfo("0.3.0.dev123456789", 4, "5be0c1d2a9f4", "c0ffeec0ffee", 65536, True, "auto", True, True, True)
+    assert parse_release_info(replace(about, offers_digest="a+b/c9").add_to({})[TAG]) == about
 
 
 def test_unknown_trailing_fields_are_ignored() -> None:

@@ -11,7 +11,8 @@ import pytest
 
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.models.endpoints import remote as remote_endpoints
-from meshnode.models.endpoints.remote import ModelRequest, RemoteEndpoints, ResponsePart
+from meshnode.models.endpoints.registry import RemoteEndpoints
+from meshnode.models.endpoints.remote import ModelRequest, ResponsePart
 from meshnode.models.request_types import Call, Origin
 from meshnode.models.routing.advertisements import Offer
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError, Unreachable
-from meshnode.models.endpoints.remote import RemoteEndpoints
+from meshnode.models.endpoints.registry import RemoteEndpoints
 from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
 from meshnode.models.providers.http_responses import as_openai
 from meshnode.models.python_api import exception_for

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnode.models.endpoints.remote import RemoteEndpoints, ResponsePart
+from meshnode.models.endpoints.registry import RemoteEndpoints
+from meshnode.models.endpoints.remote import ResponsePart
 from meshnode.models.request_types import Answer, Call, Form, Origin
 from meshnode.models.routing import prefix_balancer
 from meshnode.models.routing.advertisements import Offer
