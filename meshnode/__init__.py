@@ -10,6 +10,8 @@ Each package imports only from those listed below it:
     node                                   node lifecycle, assembly and controllers
     server                                 HTTP API, dashboard and model gateway
     integrations                           DSPy, Redis and OpenTelemetry
+    backup                                 backup files and their restoration
+    jobs                                   detached runs that execute a user's command
     workers                                worker processes and app deployment
     detached                               runs that outlive their client
     optimization                           parameter search and demo selection
@@ -76,7 +78,7 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
     from meshnode.programs.roles import ecosystem, role
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 sys.meta_path.insert(0, MovedModules())
 
