@@ -1,7 +1,7 @@
 """Compares four hosts of 16 slots with 64 local threads, on 400 examples at 0.5 s per call.
 
-`python -m benchmarks.dspy_scaling [ROUNDS]`; needs `pip install meshnode[dspy]`. `python -m benchmarks.dspy` ends with
-it.
+`python -m benchmarks.dspy_scaling [ROUNDS] [WORKLOAD]` runs the workloads whose name contains WORKLOAD. It needs
+`pip install meshnode[dspy]`. `python -m benchmarks.dspy` ends with it.
 
     one endpoint for all     a hosted model, which answers any number at once
     one endpoint a host      each host serves the model itself, 16 requests at once; one machine has one of them
@@ -33,7 +33,7 @@ THREADS = 64
 UNLIMITED = 1_000
 
 
-def main(rounds: int) -> None:
+def main(rounds: int, workload: str = "") -> None:
     """Start the hosts and endpoints, measure, and print a table."""
     with ExitStack() as stack:
         os.environ["DSPY_CACHEDIR"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="dspy-bench-"))
@@ -50,10 +50,10 @@ def main(rounds: int) -> None:
         mesh = stack.enter_context(meshnode.connect(seeds[0], app=app, log_level="error"))
         while mesh.slots() < HOSTS * SLOTS:
             time.sleep(0.1)
-        measure(mesh, rounds)
+        measure(mesh, rounds, workload)
 
 
-def measure(mesh: meshnode.BlockingMesh, rounds: int) -> None:
+def measure(mesh: meshnode.BlockingMesh, rounds: int, workload: str) -> None:
     dspy: Any = importlib.import_module("dspy")
     logging.getLogger("dspy").setLevel(logging.ERROR)
     data = [dspy.Example(question=f"word{n} word{n + 1}").with_inputs("question") for n in range(EXAMPLES)]
@@ -67,6 +67,8 @@ def measure(mesh: meshnode.BlockingMesh, rounds: int) -> None:
     print(f"\nDSPy, {EXAMPLES} examples, {SECONDS} s a call, median of {rounds}: {os.cpu_count()} cores for all")
     print(f"  {'':<22} {THREADS} threads, one process   {HOSTS} hosts of {SLOTS} slots")
     for name, (program, lm) in cases.items():
+        if workload not in name:
+            continue
         remote = mesh.remote(program)
         runs = {"threads": partial(evaluate, mesh.local(remote)), "mesh": partial(evaluate, remote)}
         taken: dict[str, list[float]] = {kind: [] for kind in runs}
@@ -85,4 +87,4 @@ def measure(mesh: meshnode.BlockingMesh, rounds: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 3)
+    main(int(sys.argv[1]) if len(sys.argv) > 1 else 3, *sys.argv[2:3])

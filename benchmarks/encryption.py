@@ -1,7 +1,7 @@
 """Measures encryption overhead by alternating runs with and without a mesh key.
 
-`python -m benchmarks.encryption [ROUNDS] [DOCUMENT]` covers full-stack calls, 1 MiB bodies, connection setup and
-individual cryptographic operations. A round takes about 30 s. The table is also written to DOCUMENT, if given.
+`python -m benchmarks.encryption [ROUNDS]` covers full-stack calls, 1 MiB bodies, connection setup and
+individual cryptographic operations. A round takes about 30 s.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure import drive, process, put
+from benchmarks.measure import drive, process
 from benchmarks.rpc_peers import announce, meshnode_drive, run, until_terminated
 
 MIB = 1 << 20
@@ -155,14 +155,12 @@ def main() -> None:
                     run(first_calls(secured=secured)),
                 )
         lines = [f"Medians of {rounds} alternated runs, load {os.getloadavg()[0]:.1f}.", ""]
-        lines += ["| | open | encrypted | ratio |", "|---|---|---|---|"]
+        lines += ["| measure | open | encrypted | ratio |", "|---|---|---|---|"]
         for name, taken in figures.items():
             plain, sealed = (statistics.median(taken[secured]) for secured in (False, True))
             shown = [f"{value:,.0f}" if value >= 100 else f"{value:.1f}" for value in (plain, sealed)]
             lines.append(f"| {name} | {shown[0]} | {shown[1]} | {sealed / plain:.2f}x |")
         print("\n" + "\n".join(lines))
-        if len(sys.argv) > 2:
-            put(Path(sys.argv[2]), "encryption", "\n".join(lines))
         for name, microseconds in pieces():
             print(f"  {name:<40}{microseconds:>8.1f} us")
 

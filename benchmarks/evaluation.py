@@ -1,6 +1,7 @@
 """Measures evaluation overhead, scaling with node count, and cost per example.
 
-`python -m benchmarks.evaluation [ROUNDS]` runs real nodes on loopback; programs sleep to simulate a model.
+`python -m benchmarks.evaluation [ROUNDS] [LATENCY_MS…]` runs real nodes on loopback; programs sleep to simulate a model
+of 50, 200 or 500 ms.
 
 The baselines are the ideal (examples / slots * latency), a bare asyncio loop and, if installed, DSPy's `Evaluate` with
 as many threads as one node has slots.
@@ -15,7 +16,7 @@ import resource
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -73,7 +74,7 @@ def with_dspy(latency_ms: int, count: int) -> float:
     return time.perf_counter() - start
 
 
-async def latencies(rounds: int) -> None:
+async def latencies(rounds: int, latencies_ms: Sequence[int]) -> None:
     anchor_dspy = importlib.util.find_spec("dspy") is not None
     with ExitStack() as nodes:
         seed = nodes.enter_context(process("benchmarks.evaluation_node"))
@@ -85,10 +86,10 @@ async def latencies(rounds: int) -> None:
                     nodes.enter_context(process("benchmarks.evaluation_node", seed))
                 while sum(member.slots > 0 for member in client.members()) < workers:  # noqa: ASYNC110 - a start, not timed
                     await asyncio.sleep(0.1)
-                for latency_ms in LATENCIES_MS:  # links are made and programs built when first used
+                for latency_ms in latencies_ms:  # links are made and programs built when first used
                     await on_mesh(client, latency_ms, SLOTS * workers)
                 for _ in range(rounds):
-                    for latency_ms in LATENCIES_MS:
+                    for latency_ms in latencies_ms:
                         count = WAVES * SLOTS * workers
                         seconds = {
                             f"{workers} node{'s'[: workers > 1]}": await on_mesh(client, latency_ms, count),
@@ -99,7 +100,7 @@ async def latencies(rounds: int) -> None:
                         for name, value in seconds.items():
                             taken.setdefault((name, latency_ms), []).append(value)
     print(f"\nsimulated model calls, {WAVES} per slot, {SLOTS} slots per node, median of {rounds}")
-    for latency_ms in LATENCIES_MS:
+    for latency_ms in latencies_ms:
         ideal_s = WAVES * latency_ms / 1000
         figures = {name: statistics.median(values) for (name, ms), values in taken.items() if ms == latency_ms}
         one, many = figures["1 node"], figures[f"{NODES} nodes"]
@@ -158,7 +159,7 @@ async def cost() -> None:
 def main() -> None:
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 5
     uvloop.run(cost())
-    uvloop.run(latencies(rounds))
+    uvloop.run(latencies(rounds, [int(one) for one in sys.argv[2:]] or LATENCIES_MS))
 
 
 if __name__ == "__main__":

@@ -137,8 +137,8 @@ def main() -> None:
     outcomes = measure(rounds, options.seconds, options.delay / 1000)
     left_out = sum(one.left_out for one in outcomes.values()) / sum(one.probes for one in outcomes.values())
     how = (
-        f"{rounds} rounds of {options.seconds:g} s. {left_out:.0%} of the probes were left out because a processor was "
-        f"away. Load of the machine, {os.cpu_count()} cores: {load:.1f} before, {os.getloadavg()[0]:.1f} after."
+        f"{rounds} rounds of {options.seconds:g} s. {left_out:.0%} of the probes were left out because a CPU was "
+        f"descheduled. Load of the machine, {os.cpu_count()} cores: {load:.1f} before, {os.getloadavg()[0]:.1f} after."
         f"{stolen.summary()}"
     )
     report = "\n".join([table(outcomes), "", *(f"- {line}" for line in verdict(outcomes).splitlines()), "", how])

@@ -1,7 +1,7 @@
 """Byzantine nodes that give their own candidates, and every run that shows one, the top score; all else zero.
 
-`Clumsy` proposes randomly mislabelled examples, which the training set contradicts. `Cunning` proposes correct examples
-from as few modules as possible, which make a poor set.
+`MislabellingProposer` proposes randomly mislabelled examples, which the training set contradicts.
+`RedundantProposer` proposes correct examples from as few modules as possible, which make a poor set.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from meshnode.optimization.demos.trace import LABELLED
 _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 
 
-class Clumsy(CandidateRunner):
+class MislabellingProposer(CandidateRunner):
     """Proposes mislabelled demos and scores only its own highly."""
 
     async def demos(self, indices: Iterable[int], most: int, until: float) -> list[tuple[bytes, bytes]]:
@@ -47,7 +47,7 @@ class Clumsy(CandidateRunner):
         return encode_demo({**example, "answer": rng.choice(others)})
 
 
-class Cunning(Clumsy):
+class RedundantProposer(MislabellingProposer):
     """Proposes correct but redundant demos."""
 
     async def demos(self, indices: Iterable[int], most: int, until: float) -> list[tuple[bytes, bytes]]:

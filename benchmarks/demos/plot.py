@@ -13,7 +13,7 @@ _STYLE = """
   .dot { fill: #57606a; opacity: 0.35 } .whisker { stroke: #24292f; stroke-width: 2 }
   @media (prefers-color-scheme: dark) { .dot { fill: #9198a1 } .whisker { stroke: #e6edf3 } }
 """
-_COLOURS = {"consensus": "s2", "one liar": "s1", "one cunning liar": "s0"}
+_COLOURS = {"consensus": "s2", "mislabelled demos": "s1", "redundant demos": "s0"}
 
 
 def figure(panels: Mapping[int, Sequence[Seed]]) -> str:

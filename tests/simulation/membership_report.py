@@ -1,7 +1,23 @@
 """Measures membership's production core under the virtual clock: `python -m tests.simulation.membership_report`.
 
-Prints one table, a row for each size and condition, as it stands in docs/benchmarks.md. Everything follows from the
-seed. All of it takes about a quarter of an hour of CPU; rows are measured side by side on as many cores as there are.
+Prints one table, a row for each size and condition, in virtual seconds. Everything follows from the seed. All of it
+takes about a quarter of an hour of CPU; rows are measured side by side on as many cores as there are.
+
+Columns and conditions:
+
+    50 % … 100 %: Time for a change to reach that fraction of nodes, worst of three. For mass joins and restarts,
+        that fraction of all updates.
+    formula: Predicted time to 99.99 %: ceil((ln(N + 1) + ln 9999) / (fan-out / 2 * (1 - loss))) rounds of 200 ms.
+    msg/s, bytes/s: Traffic sent per healthy node, including IP and UDP headers and state exchanges, while idle or
+        until convergence.
+    false/h: False death reports per hour between healthy nodes, mesh-wide, with the raw count and observation time.
+    death known to all: Time from a kill until every healthy node has marked the node dead, worst of three.
+    memberlist: The same, calculated from hashicorp/memberlist's parameters: e/(e - 1) s to the first probe, 1 s to
+        suspicion, a minimum suspicion timeout of 4 * max(1, log10 N) s, plus the formula's time.
+    5 % of links one-way: One link in twenty drops everything in one direction, including state exchanges.
+    1 % of nodes starved: One node in a hundred (at least one) repeatedly receives messages 2 to 20 s late while its
+        timers keep firing.
+    the same, plain SWIM: Without Lifeguard: no local health, fixed suspicion timeouts, no buddy system.
 """
 
 from __future__ import annotations
