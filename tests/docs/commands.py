@@ -38,7 +38,7 @@ def written() -> str:
 def _overview() -> Iterator[str]:
     for name, command in cli.commands_by_name().items():
         if name in HEADINGS:
-            yield f"\n| {HEADINGS[name]} | |\n|---|---|"
+            yield f"\n| {HEADINGS[name]} | purpose |\n|---|---|"
         yield f"| [`{name}`](#meshnode-{name}) | {_cell(_first_sentence(command))} |"
 
 
@@ -65,7 +65,7 @@ def _command(name: str, documented: dict[str, set[str]], above: click.Context | 
         yield f"\nIt takes the options of [`{like}`](#{like.replace(' ', '-')})."
         options = {option: text for option, text in options.items() if option not in documented[like]}
     if options:
-        yield "\n| option | |\n|---|---|"
+        yield "\n| option | meaning |\n|---|---|"
         yield from (f"| `{_cell(option)}` | {_cell(text or '')} |" for option, text in options.items())
     if isinstance(command, click.Group):
         for inner in command.list_commands(context):
