@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from typing import TypeVar
 
+import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.types import Receive, Scope
 
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.server.capacity import Admission
 from meshnode.server.gateway.error_formats import Refused, status_of
@@ -16,6 +20,24 @@ from meshnode.server.http_protocol import client_of
 BODY_TIMEOUT_S = 120.0
 MIN_BYTES_PER_S = 64 * 1024  # extends the timeout of a large body, such as an app pushed over a slow link
 BODY_SILENCE_S = 20.0
+
+T = TypeVar("T")
+
+
+async def parse_body(request: Request, kind: type[T], limit: int, *, expected: str = "", user_text: bool = False) -> T:
+    """Read and decode a request's JSON body. Raises as `read_body` and `decode_body` do."""
+    return decode_body(await read_body(request, limit), kind, expected=expected, user_text=user_text)
+
+
+def decode_body(content: bytes, kind: type[T], *, expected: str = "", user_text: bool = False) -> T:
+    """Decode and validate a JSON body. Raises InvalidInput, which ends with "send `expected`".
+
+    user_text: the body carries users' values, whose strings may have lone surrogates.
+    """
+    try:
+        return from_json(content, kind) if user_text else msgspec.json.decode(content, type=kind)
+    except UNDECODABLE as error:
+        raise InvalidInput(f"body: {error}; send {expected}" if expected else f"body: {error}") from None
 
 
 async def read_body(request: Request, limit: int) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from datetime import UTC, datetime
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from starlette.requests import Request
@@ -14,7 +14,6 @@ from starlette.routing import Route
 
 from consensus.machines.api_keys import AddKey, ApiKey, Command, RevokeKey
 from meshnode.core.audit import audit
-from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, OutcomeUnknown
 from meshnode.recovery import Reason
 from meshnode.server.access_rules import AccessRoute
@@ -23,12 +22,11 @@ from meshnode.server.gateway.authentication import new_personal_key
 from meshnode.server.gateway.key_scope import models_of, programs_of, scope_of
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 32 * 1024
-
-T = TypeVar("T")
 
 
 class AddKeyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -53,76 +51,60 @@ class SharedKeyBody(msgspec.Struct, forbid_unknown_fields=True):
     op: Literal["rotate", "off"]
 
 
-class ApiKeyRoutes:
-    """Handlers for /models/keys."""
-
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
-
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            AccessRoute("admin", "/models/keys", self.listed),
-            Route("/models/keys", self.add, methods=["POST"]),
-            Route("/models/keys/revoke", self.revoke, methods=["POST"]),
-            Route("/models/keys/shared", self.change_shared, methods=["POST"]),
-        ]
-
-    async def listed(self, _: Request) -> Response:
-        """List the personal keys, without their hashes."""
-        state = self._node.mesh.state
-        await state.freshness.require_known()
-        keys = sorted(state.machine.api_keys, key=lambda key: key.user.lower())
-        return json_response(await asyncio.to_thread(lambda: [_describe(key) for key in keys]))
-
-    async def add(self, request: Request) -> Response:
-        """Create a personal key. This response is the only copy of it."""
-        body = await _read(request, AddKeyBody)
-        secret, digest = new_personal_key()
-        now = time.time()
-        expires_at = None if body.expires_in_s is None else now + body.expires_in_s
-        key = ApiKey(body.name, digest, now, expires_at, scope_of(body.models, body.programs), body.read)
-        added = await self._commit("key.add", body.name, AddKey(key))
-        return json_response({"key": secret, **added, **persistence_warning(self._node, "this key is lost")})
-
-    async def revoke(self, request: Request) -> Response:
-        """Revoke a personal key on all nodes."""
-        name = (await _read(request, RevokeKeyBody)).name
-        return json_response(await self._commit("key.revoke", name, RevokeKey(name)))
-
-    async def change_shared(self, request: Request) -> Response:
-        """Rotate this node's shared key, or switch it off."""
-        key = new_key() if (await _read(request, SharedKeyBody)).op == "rotate" else None
-        shared = self._node.shared_key
-        assert shared is not None, "a node that serves HTTP must have a gateway"
-        shared.replace(key)
-        return json_response({"key": key, "file": str(shared.file)})
-
-    async def _commit(self, action: str, user: str, command: Command) -> dict[str, Any]:
-        state = self._node.mesh.state
-        try:
-            key = await state.propose(command)
-        except OutcomeUnknown:
-            audit(action, target=user, outcome="unknown")
-            raise
-        except InvalidInput as error:
-            if error.reason != Reason.NEEDS_UPGRADE:
-                raise
-            raise InvalidInput(
-                "personal keys are available once all nodes are upgraded; see `meshnode members --releases`"
-            ) from None
-        assert isinstance(key, ApiKey), "a key command must return the key's record"
-        described = _describe(key)
-        recorded = ("expires", "models", "programs", "read")
-        audit(action, target=key.user, **{name: value for name, value in described.items() if name in recorded})
-        return described
+async def list_keys(request: Request) -> Response:
+    """List the personal keys, without their hashes."""
+    state = node_of(request).mesh.state
+    await state.freshness.require_known()
+    keys = sorted(state.machine.api_keys, key=lambda key: key.user.lower())
+    return json_response(await asyncio.to_thread(lambda: [_describe(key) for key in keys]))
 
 
-async def _read(request: Request, kind: type[T]) -> T:
+async def add_key(request: Request) -> Response:
+    """Create a personal key. This response is the only copy of it."""
+    node = node_of(request)
+    body = await parse_body(request, AddKeyBody, MAX_BODY_BYTES)
+    secret, digest = new_personal_key()
+    now = time.time()
+    expires_at = None if body.expires_in_s is None else now + body.expires_in_s
+    key = ApiKey(body.name, digest, now, expires_at, scope_of(body.models, body.programs), body.read)
+    added = await _commit(node, "key.add", body.name, AddKey(key))
+    return json_response({"key": secret, **added, **persistence_warning(node, "this key is lost")})
+
+
+async def revoke_key(request: Request) -> Response:
+    """Revoke a personal key on all nodes."""
+    name = (await parse_body(request, RevokeKeyBody, MAX_BODY_BYTES)).name
+    return json_response(await _commit(node_of(request), "key.revoke", name, RevokeKey(name)))
+
+
+async def change_shared_key(request: Request) -> Response:
+    """Rotate this node's shared key, or switch it off."""
+    node = node_of(request)
+    key = new_key() if (await parse_body(request, SharedKeyBody, MAX_BODY_BYTES)).op == "rotate" else None
+    shared = node.shared_key
+    assert shared is not None, "a node that serves HTTP must have a gateway"
+    shared.replace(key)
+    return json_response({"key": key, "file": str(shared.file)})
+
+
+async def _commit(node: ServedNode, action: str, user: str, command: Command) -> dict[str, Any]:
+    state = node.mesh.state
     try:
-        return msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=kind)
-    except UNDECODABLE as error:
-        raise InvalidInput(f"body: {error}") from None
+        key = await state.propose(command)
+    except OutcomeUnknown:
+        audit(action, target=user, outcome="unknown")
+        raise
+    except InvalidInput as error:
+        if error.reason != Reason.NEEDS_UPGRADE:
+            raise
+        raise InvalidInput(
+            "personal keys are available once all nodes are upgraded; see `meshnode members --releases`"
+        ) from None
+    assert isinstance(key, ApiKey), "a key command must return the key's record"
+    described = _describe(key)
+    recorded = ("expires", "models", "programs", "read")
+    audit(action, target=key.user, **{name: value for name, value in described.items() if name in recorded})
+    return described
 
 
 def _describe(key: ApiKey) -> dict[str, Any]:
@@ -139,3 +121,11 @@ def _describe(key: ApiKey) -> dict[str, Any]:
 
 def _timestamp(unix_time: float) -> str:
     return datetime.fromtimestamp(unix_time, UTC).isoformat(timespec="seconds")
+
+
+ROUTES = [
+    AccessRoute("admin", "/models/keys", list_keys),
+    Route("/models/keys", add_key, methods=["POST"]),
+    Route("/models/keys/revoke", revoke_key, methods=["POST"]),
+    Route("/models/keys/shared", change_shared_key, methods=["POST"]),
+]

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
-from starlette.routing import Route
 
 from meshnode.backup.collect import Backups
 from meshnode.backup.records import SIGNATURE, End, Record, RecordEncoder
@@ -14,23 +13,20 @@ from meshnode.core.audit import audit
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
 from meshnode.server.access_rules import AccessRoute
-from meshnode.server.node_protocol import ServedNode
+from meshnode.server.routes import node_of
 
 _EXTERNAL_VARIABLES = "shared variables are missing, because they are stored outside the mesh; back up that server too"
 
 
-def backup_routes(node: ServedNode) -> list[Route]:
-    """Return the routes to mount."""
-
-    async def backup(_: Request) -> Response:
-        mesh_id = str(node.ready["mesh_id"])
-        warnings = [] if node.config.variables_url is None else [_EXTERNAL_VARIABLES]
-        records = Backups(node.mesh, lambda: mesh_id, node.config.data_dir).take(node.status()["term"], warnings)
-        header = await anext(records)  # so that a mesh without a leader gets an error response
-        audit("backup.take", target=mesh_id)
-        return StreamingResponse(_encode(header, records), media_type="application/octet-stream")
-
-    return [AccessRoute("admin", "/backup", backup)]
+async def take_backup(request: Request) -> Response:
+    """Stream a backup."""
+    node = node_of(request)
+    mesh_id = str(node.ready["mesh_id"])
+    warnings = [] if node.config.variables_url is None else [_EXTERNAL_VARIABLES]
+    records = Backups(node.mesh, lambda: mesh_id, node.config.data_dir).take(node.status()["term"], warnings)
+    header = await anext(records)  # so that a mesh without a leader gets an error response
+    audit("backup.take", target=mesh_id)
+    return StreamingResponse(_encode(header, records), media_type="application/octet-stream")
 
 
 async def _encode(header: Record, records: AsyncIterator[Record]) -> AsyncIterator[bytes]:
@@ -41,3 +37,6 @@ async def _encode(header: Record, records: AsyncIterator[Record]) -> AsyncIterat
             yield encoder.encode(record)
     except MeshError as error:
         yield encoder.encode(End(failure=hide_in_text(str(error))))
+
+
+ROUTES = [AccessRoute("admin", "/backup", take_backup)]

@@ -16,14 +16,15 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from meshnode.core.serialization import pack
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import MeshError
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 from meshnode.optimization.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import error_body, json_response, to_json
+from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 REQUEST_TIMEOUT_S = 5.0
@@ -40,47 +41,37 @@ class SelectDemosBody(msgspec.Struct, forbid_unknown_fields=True):
     deadline_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_DEADLINE_S)] | None = None
 
 
-class DemoRoutes:
-    """Handlers for /demos."""
+async def list_rounds(request: Request) -> Response:
+    """List recent selection rounds."""
+    mesh = node_of(request).mesh
+    return json_response(
+        [
+            plain(progress)
+            for progress in await mesh.request(mesh.me.node_id, GetRecentRounds(), timeout_s=REQUEST_TIMEOUT_S)
+        ]
+    )
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [Route("/demos", self.select, methods=["POST"]), Route("/demos", self.recent, methods=["GET"])]
+async def select_demos(request: Request) -> Response:
+    """Select demos by a consensus round or locally, within the deadline."""
+    node = node_of(request)
+    body = await parse_body(request, SelectDemosBody, MAX_BODY_BYTES)
+    steps = _steps(node, body)
+    if LINES in request.headers.get("accept", ""):
+        return StreamingResponse(_lines(steps), media_type=LINES)
+    async for step in steps:
+        if step.chosen is not None:
+            return json_response(msgspec.to_builtins(step.chosen))
+    raise MeshError("the node stopped before demo selection finished")
 
-    async def recent(self, _request: Request) -> Response:
-        """List recent selection rounds."""
-        mesh = self._node.mesh
-        return json_response(
-            [
-                plain(progress)
-                for progress in await mesh.request(mesh.me.node_id, GetRecentRounds(), timeout_s=REQUEST_TIMEOUT_S)
-            ]
-        )
 
-    async def select(self, request: Request) -> Response:
-        """Select demos by a consensus round or locally, within the deadline."""
-        try:
-            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=SelectDemosBody)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise InvalidInput(f"invalid body for POST /demos: {error}") from None
-        steps = self._steps(body)
-        if LINES in request.headers.get("accept", ""):
-            return StreamingResponse(_lines(steps), media_type=LINES)
-        async for step in steps:
-            if step.chosen is not None:
-                return json_response(msgspec.to_builtins(step.chosen))
-        raise MeshError("the node stopped before demo selection finished")
-
-    def _steps(self, body: SelectDemosBody) -> AsyncIterator[SelectionUpdate]:
-        mesh = self._node.mesh
-        deadline_s = body.deadline_s or MAX_DEADLINE_S
-        choose = SelectDemos(
-            body.program, pack(body.train), body.k, body.metric, deadline_s, derives_deadline=body.deadline_s is None
-        )
-        return mesh.stream(mesh.me.node_id, choose, timeout_s=deadline_s + REQUEST_TIMEOUT_S)
+def _steps(node: ServedNode, body: SelectDemosBody) -> AsyncIterator[SelectionUpdate]:
+    mesh = node.mesh
+    deadline_s = body.deadline_s or MAX_DEADLINE_S
+    choose = SelectDemos(
+        body.program, pack(body.train), body.k, body.metric, deadline_s, derives_deadline=body.deadline_s is None
+    )
+    return mesh.stream(mesh.me.node_id, choose, timeout_s=deadline_s + REQUEST_TIMEOUT_S)
 
 
 async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
@@ -92,3 +83,6 @@ async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
                 yield to_json({"result": msgspec.to_builtins(step.chosen)}) + b"\n"
     except MeshError as error:
         yield to_json(error_body(error.code, str(error))) + b"\n"
+
+
+ROUTES = [Route("/demos", select_demos, methods=["POST"]), Route("/demos", list_rounds, methods=["GET"])]

@@ -1,12 +1,13 @@
-"""App deployment over HTTP.
+"""Deploys and reloads the app over HTTP.
 
 GET /app             the hosts that accept apps, and their deployed versions
 POST /app/push       {"files": [{"path", "data" (base64), "executable"}], "to": [names], "tags": {K: V},
                       "skip_build": false}
 POST /app/rollback   {"to": [names], "tags": {K: V}}
+POST /reload         reloads the app on this node, or on every node with {"all": true}
 
-Both POSTs return {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or {"host", "error"}],
-"others": {version: [hosts]}}. "others" lists hosts that run the same programs from another version.
+Push and rollback return {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or
+{"host", "error"}], "others": {version: [hosts]}}. "others" lists hosts that run the same programs from another version.
 """
 
 from __future__ import annotations
@@ -20,16 +21,17 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.core.audit import audit
-from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput
 from meshnode.mesh import Mesh
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import decode_body, read_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, file_of
+from meshnode.workers.deploy.reload import reload, reload_all
 from meshnode.workers.deploy.sender import HostResult, deploy_statuses, push, roll_back
 
 MAX_BODY_BYTES = MAX_BYTES * 4 // 3 + MAX_FILES * 1_200  # as base64, with the paths
+MAX_RELOAD_BYTES = 4096
 
 
 class SentFile(msgspec.Struct, forbid_unknown_fields=True):
@@ -54,48 +56,54 @@ class PushBody(HostSelection, forbid_unknown_fields=True, kw_only=True):
     skip_build: bool = False
 
 
-class AppRoutes:
-    """Handlers for /app."""
-
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
-
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/app", self.listed),
-            Route("/app/push", self.push, methods=["POST"]),
-            Route("/app/rollback", self.rollback, methods=["POST"]),
-        ]
-
-    async def listed(self, _: Request) -> Response:
-        """List the hosts that accept apps."""
-        return json_response(await deploy_statuses(self._node.mesh, self._node.members()))
-
-    async def push(self, request: Request) -> Response:
-        """Deploy an app to the selected hosts."""
-        content = await read_body(request, MAX_BODY_BYTES)
-        body = await asyncio.to_thread(_decoded, content, PushBody)  # large, so decode off the event loop
-        files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
-        hosts = await push(self._node.mesh, files, body.to, body.tags, skip_build=body.skip_build)
-        return self._report("app.push", hosts)
-
-    async def rollback(self, request: Request) -> Response:
-        """Roll the selected hosts back to their previous app."""
-        body = _decoded(await read_body(request, MAX_BODY_BYTES) or b"{}", HostSelection)
-        return self._report("app.rollback", await roll_back(self._node.mesh, body.to, body.tags))
-
-    def _report(self, action: str, hosts: list[HostResult]) -> Response:
-        versions = {one["host"]: one.get("version", "failed") for one in hosts}
-        audit(action, target=", ".join(versions), versions=versions)
-        return json_response(_with_others(self._node.mesh, hosts))
+async def list_hosts(request: Request) -> Response:
+    """List the hosts that accept apps."""
+    node = node_of(request)
+    return json_response(await deploy_statuses(node.mesh, node.members()))
 
 
-def _decoded(content: bytes, kind: Any) -> Any:
-    try:
-        return msgspec.json.decode(content, type=kind)
-    except UNDECODABLE as error:
-        raise InvalidInput(f"body: {error}") from None
+async def push_app(request: Request) -> Response:
+    """Deploy an app to the selected hosts."""
+    node = node_of(request)
+    content = await read_body(request, MAX_BODY_BYTES)
+    body = await asyncio.to_thread(decode_body, content, PushBody)  # large, so decode off the event loop
+    files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
+    hosts = await push(node.mesh, files, body.to, body.tags, skip_build=body.skip_build)
+    return _report(node, "app.push", hosts)
+
+
+async def roll_back_app(request: Request) -> Response:
+    """Roll the selected hosts back to their previous app."""
+    node = node_of(request)
+    body = decode_body(await read_body(request, MAX_BODY_BYTES) or b"{}", HostSelection)
+    return _report(node, "app.rollback", await roll_back(node.mesh, body.to, body.tags))
+
+
+class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Optional body of POST /reload."""
+
+    all: bool = False
+
+
+async def reload_app(request: Request) -> Response:
+    """Reload and return {"reloaded": [{"node", "version", "programs"} or {"node", "error"}, …]}.
+
+    A failed single-node reload returns an HTTP error instead.
+    """
+    node = node_of(request)
+    content = (await read_body(request, MAX_RELOAD_BYTES)).strip()
+    body = decode_body(b"{}" if content in (b"", b"null") else content, ReloadBody, expected='{"all": true} or nothing')
+    mesh = node.mesh
+    reloaded = await reload_all(mesh) if body.all else [await reload(mesh)]
+    versions = {one["node"]: one.get("version", "failed") for one in reloaded}
+    audit("app.reload", target=", ".join(versions), versions=versions)
+    return json_response({"reloaded": reloaded})
+
+
+def _report(node: ServedNode, action: str, hosts: list[HostResult]) -> Response:
+    versions = {one["host"]: one.get("version", "failed") for one in hosts}
+    audit(action, target=", ".join(versions), versions=versions)
+    return json_response(_with_others(node.mesh, hosts))
 
 
 def _with_others(mesh: Mesh, hosts: list[HostResult]) -> dict[str, Any]:
@@ -109,3 +117,11 @@ def _with_others(mesh: Mesh, hosts: list[HostResult]) -> dict[str, Any]:
         if concerned and member.app not in versions:
             others.setdefault(member.app, []).append(member.name)
     return {"hosts": hosts, "others": others}
+
+
+ROUTES = [
+    Route("/app", list_hosts),
+    Route("/app/push", push_app, methods=["POST"]),
+    Route("/app/rollback", roll_back_app, methods=["POST"]),
+    Route("/reload", reload_app, methods=["POST"]),
+]

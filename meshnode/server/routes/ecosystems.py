@@ -11,11 +11,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput
-from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 4096
 
@@ -27,27 +25,19 @@ class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
     node: str | None = None
 
 
-class EcosystemRoutes:
-    """Handlers for /ecosystems."""
+async def list_roles(request: Request) -> Response:
+    """List the roles on all live nodes."""
+    return json_response(await node_of(request).ecosystems.look())
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/ecosystems", self.listed),
-            Route("/ecosystems/restart", self.restart, methods=["POST"]),
-        ]
+async def restart_roles(request: Request) -> Response:
+    """Restart roles and return {node: [role, …]}."""
+    node = node_of(request)
+    body = await parse_body(request, RestartBody, MAX_BODY_BYTES, expected='{"role": "NAME.ROLE"}')
+    return json_response(await node.ecosystems.restart(body.role, node=body.node))
 
-    async def listed(self, _: Request) -> Response:
-        """List the roles on all live nodes."""
-        return json_response(await self._node.ecosystems.look())
 
-    async def restart(self, request: Request) -> Response:
-        """Restart roles and return {node: [role, …]}."""
-        try:
-            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=RestartBody)
-        except UNDECODABLE as error:
-            raise InvalidInput(f'body: {error}; send {{"role": "NAME.ROLE"}}') from None
-        return json_response(await self._node.ecosystems.restart(body.role, node=body.node))
+ROUTES = [
+    Route("/ecosystems", list_roles),
+    Route("/ecosystems/restart", restart_roles, methods=["POST"]),
+]

@@ -10,13 +10,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.cluster.relay.routes import describe_route
-from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Member
-from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 
 MAX_BYTES = 16 * 1024  # gossip enforces and reports its own lower limit
 MAX_QUERY_S = 300.0
@@ -35,49 +33,36 @@ class QueryBody(EventBody):
     timeout_s: float = 5.0
 
 
-class GossipRoutes:
-    """Handlers for /members, /event and /query."""
+async def list_members(request: Request) -> Response:
+    """List members as `meshnode members --json` does. `?releases` adds their versions."""
+    node = node_of(request)
+    round_trips = node.round_trips()
+    extra_fields = describe_release if "releases" in request.query_params else lambda _: {}
+    return json_response(
+        [describe_member(member, round_trips.get(member.node_id)) | extra_fields(member) for member in node.members()],
+    )
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/members", self.members),
-            Route("/event", self.event, methods=["POST"]),
-            Route("/query", self.query, methods=["POST"]),
-        ]
+async def send_event(request: Request) -> Response:
+    """Broadcast an event to every node."""
+    body = await parse_body(request, EventBody, MAX_BYTES, expected="{name, payload} as JSON", user_text=True)
+    node_of(request).events.send(body.name, body.payload)
+    return json_response({"sent": body.name})
 
-    async def members(self, request: Request) -> Response:
-        """List members as `meshnode members --json` does. `?releases` adds their versions."""
-        round_trips = self._node.round_trips()
-        extra_fields = describe_release if "releases" in request.query_params else lambda _: {}
-        return json_response(
-            [
-                describe_member(member, round_trips.get(member.node_id)) | extra_fields(member)
-                for member in self._node.members()
-            ],
-        )
 
-    async def event(self, request: Request) -> Response:
-        """Broadcast an event to every node."""
-        body = await _decoded(request, EventBody, "{name, payload}")
-        self._node.events.send(body.name, body.payload)
-        return json_response({"sent": body.name})
-
-    async def query(self, request: Request) -> Response:
-        """Query every node. Return the responses sorted by node name, and the number of nodes queried."""
-        body = await _decoded(request, QueryBody, "{name, payload, timeout_s}")
-        if not 0 < body.timeout_s <= MAX_QUERY_S:
-            raise InvalidInput(f"timeout_s: must be above 0 and at most {MAX_QUERY_S:g}, got {body.timeout_s}")
-        living = {one.node_id for one in self._node.members() if one.state in ("alive", "suspect")}
-        found = await self._node.events.query(body.name, body.payload, timeout_s=body.timeout_s)
-        names = {one.node_id: one.name for one in self._node.members()}
-        answers = [
-            {"name": names.get(node, ""), "node_id": node, "answer": response} for node, response in found.items()
-        ]
-        return json_response({"asked": len(living | set(found)), "answers": sorted(answers, key=_by_name)})
+async def send_query(request: Request) -> Response:
+    """Query every node. Return the responses sorted by node name, and the number of nodes queried."""
+    node = node_of(request)
+    body = await parse_body(
+        request, QueryBody, MAX_BYTES, expected="{name, payload, timeout_s} as JSON", user_text=True
+    )
+    if not 0 < body.timeout_s <= MAX_QUERY_S:
+        raise InvalidInput(f"timeout_s: must be above 0 and at most {MAX_QUERY_S:g}, got {body.timeout_s}")
+    living = {one.node_id for one in node.members() if one.state in ("alive", "suspect")}
+    found = await node.events.query(body.name, body.payload, timeout_s=body.timeout_s)
+    names = {one.node_id: one.name for one in node.members()}
+    answers = [{"name": names.get(node, ""), "node_id": node, "answer": response} for node, response in found.items()]
+    return json_response({"asked": len(living | set(found)), "answers": sorted(answers, key=_by_name)})
 
 
 def describe_member(member: Member, round_trip_s: float | None = None) -> dict[str, Any]:
@@ -103,12 +88,12 @@ def describe_release(member: Member) -> dict[str, Any]:
     return {"release": member.release, "format": member.format, "app": member.app, **links}
 
 
-async def _decoded(request: Request, kind: Any, shape: str) -> Any:
-    try:
-        return from_json(await read_body(request, MAX_BYTES), kind)
-    except UNDECODABLE as error:
-        raise InvalidInput(f"body: {error}; send {shape} as JSON") from None
-
-
 def _by_name(one: dict[str, Any]) -> tuple[str, str]:
     return one["name"], one["node_id"]
+
+
+ROUTES = [
+    Route("/members", list_members),
+    Route("/event", send_event, methods=["POST"]),
+    Route("/query", send_query, methods=["POST"]),
+]

@@ -20,54 +20,48 @@ from starlette.routing import Route
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.jobs.request import JobRequest
-from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import BODY_SILENCE_S
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 
 MAX_REQUEST_BYTES = 32 << 20
 # A result is the job's own content, which a browser must not run in the dashboard's origin.
 _DOWNLOAD = {"Content-Disposition": "attachment", "X-Content-Type-Options": "nosniff"}
 
 
-def job_routes(node: ServedNode) -> list[Route]:
-    """Return the routes to mount."""
+async def submit_job(request: Request) -> Response:
+    """Submit a job with its files."""
+    body = _chunks(request)
+    line = await anext(body)
+    try:
+        job = msgspec.json.decode(line, type=JobRequest)
+    except UNDECODABLE as error:
+        raise InvalidInput(f"line 1, the job: {error}; send at least {{command, project}}") from None
+    return json_response(await (await node_of(request).jobs.submit_stream(job, body)).progress(), 202)
 
-    async def submit(request: Request) -> Response:
-        body = _chunks(request)
-        line = await anext(body)
-        try:
-            job = msgspec.json.decode(line, type=JobRequest)
-        except UNDECODABLE as error:
-            raise InvalidInput(f"line 1, the job: {error}; send at least {{command, project}}") from None
-        return json_response(await (await node.jobs.submit_stream(job, body)).progress(), 202)
 
-    async def result(request: Request) -> Response:
-        job = await node.jobs.get(request.path_params["run"])
-        return json_response(await job.stored.result())
+async def get_result(request: Request) -> Response:
+    """Return a job's outcome so far."""
+    job = await node_of(request).jobs.get(request.path_params["run"])
+    return json_response(await job.stored.result())
 
-    async def log(request: Request) -> Response:
-        try:
-            offset = int(request.query_params.get("offset", "0"))
-        except ValueError:
-            raise InvalidInput("offset must be an integer: the `next` of the previous response") from None
-        job = await node.jobs.get(request.path_params["run"])
-        is_active = await job.may_write()  # read first, so that no output is missed
-        return json_response(
-            {"run": job.id, "active": is_active, **msgspec.structs.asdict(await job.stored.log(offset))}
-        )
 
-    async def files(request: Request) -> Response:
-        job, path = (await node.jobs.get(request.path_params["run"])).stored, request.path_params.get("path")
-        content = job.result_contents() if path is None else await job.open_file(path)
-        return StreamingResponse(content, media_type="application/octet-stream", headers=_DOWNLOAD)
+async def get_log(request: Request) -> Response:
+    """Return a piece of a job's output."""
+    try:
+        offset = int(request.query_params.get("offset", "0"))
+    except ValueError:
+        raise InvalidInput("offset must be an integer: the `next` of the previous response") from None
+    job = await node_of(request).jobs.get(request.path_params["run"])
+    is_active = await job.may_write()  # read first, so that no output is missed
+    return json_response({"run": job.id, "active": is_active, **msgspec.structs.asdict(await job.stored.log(offset))})
 
-    return [
-        Route("/jobs", submit, methods=["POST"]),
-        Route("/jobs/{run}", result),
-        Route("/jobs/{run}/log", log),
-        Route("/jobs/{run}/files", files),
-        Route("/jobs/{run}/files/{path:path}", files),
-    ]
+
+async def get_files(request: Request) -> Response:
+    """Stream one result file, or all of them."""
+    job, path = (await node_of(request).jobs.get(request.path_params["run"])).stored, request.path_params.get("path")
+    content = job.result_contents() if path is None else await job.open_file(path)
+    return StreamingResponse(content, media_type="application/octet-stream", headers=_DOWNLOAD)
 
 
 async def _chunks(request: Request) -> AsyncIterator[bytes]:
@@ -91,3 +85,12 @@ async def _chunks(request: Request) -> AsyncIterator[bytes]:
             return
         else:
             yield data
+
+
+ROUTES = [
+    Route("/jobs", submit_job, methods=["POST"]),
+    Route("/jobs/{run}", get_result),
+    Route("/jobs/{run}/log", get_log),
+    Route("/jobs/{run}/files", get_files),
+    Route("/jobs/{run}/files/{path:path}", get_files),
+]

@@ -13,12 +13,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import Member
-from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 from meshnode.state.replication.messages import RaftAdminRequest
 
 MAX_BODY_BYTES = 4096
@@ -31,36 +30,22 @@ class RaftChangeBody(msgspec.Struct, forbid_unknown_fields=True):
     node: str
 
 
-class RaftRoutes:
-    """Handler for /raft."""
-
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
-
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [Route("/raft", self.change, methods=["POST"])]
-
-    async def change(self, request: Request) -> Response:
-        """Apply the change and return the resulting Raft configuration."""
-        try:
-            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=RaftChangeBody)
-        except UNDECODABLE as error:
-            raise InvalidInput(f"body: {error}") from None
-        status = self._node.status()
-        members = {one.node_id: one for one in self._node.members()}
-        for one in status.get("votes", ()):  # names voters that the member list has forgotten
-            members.setdefault(
-                one["node_id"], Member(name=one["name"], node_id=one["node_id"], state="dead", address="")
-            )
-        target = resolve_target(body, members.values(), (*(status["voters"] or ()), *(status["learners"] or ())))
-        leader = status["leader"]
-        if leader is None:
-            raise NoLeader("no leader is known; retry", retry_after_s=1.0)
-        await self._node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
-        status = self._node.status()
-        shown = ("leader", "term", "voters", "learners", "durability")
-        return json_response({key: status.get(key) for key in shown} | {"node": target})
+async def change_configuration(request: Request) -> Response:
+    """Apply the change and return the resulting Raft configuration."""
+    node = node_of(request)
+    body = await parse_body(request, RaftChangeBody, MAX_BODY_BYTES)
+    status = node.status()
+    members = {one.node_id: one for one in node.members()}
+    for one in status.get("votes", ()):  # names voters that the member list has forgotten
+        members.setdefault(one["node_id"], Member(name=one["name"], node_id=one["node_id"], state="dead", address=""))
+    target = resolve_target(body, members.values(), (*(status["voters"] or ()), *(status["learners"] or ())))
+    leader = status["leader"]
+    if leader is None:
+        raise NoLeader("no leader is known; retry", retry_after_s=1.0)
+    await node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
+    status = node.status()
+    shown = ("leader", "term", "voters", "learners", "durability")
+    return json_response({key: status.get(key) for key in shown} | {"node": target})
 
 
 def resolve_target(change: RaftChangeBody, members: Iterable[Member], raft_ids: Collection[str]) -> str:
@@ -82,3 +67,6 @@ def resolve_target(change: RaftChangeBody, members: Iterable[Member], raft_ids: 
     if len(ids) > 1:
         raise InvalidInput(f"{len(ids)} nodes are called {change.node!r}; specify one by its id: {', '.join(ids)}")
     return ids[0]
+
+
+ROUTES = [Route("/raft", change_configuration, methods=["POST"])]

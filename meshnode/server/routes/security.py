@@ -12,9 +12,9 @@ from starlette.routing import Route
 
 from meshnode.errors import InvalidInput
 from meshnode.server.exposure import exposures
-from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 4096
 
@@ -25,34 +25,30 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
     statement: str
 
 
-class SecurityRoutes:
-    """Handlers for /security."""
+async def get_status(request: Request) -> Response:
+    """Return the encryption status, the key ids and any warnings about the configuration."""
+    node = node_of(request)
+    warnings = exposures(node.config)
+    return json_response({**node.security(), **({"warnings": warnings} if warnings else {})})
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/security", self.show),
-            Route("/security/reload", self.reload, methods=["POST"]),
-            Route("/security/revoke", self.revoke, methods=["POST"]),
-        ]
+async def reload_keys(request: Request) -> Response:
+    """Read the mesh key file again."""
+    return json_response(node_of(request).reload_keys())
 
-    async def show(self, _: Request) -> Response:
-        """Return the encryption status, the key ids and any warnings about the configuration."""
-        warnings = exposures(self._node.config)
-        return json_response({**self._node.security(), **({"warnings": warnings} if warnings else {})})
 
-    async def reload(self, _: Request) -> Response:
-        """Read the mesh key file again."""
-        return json_response(self._node.reload_keys())
+async def revoke_certificate(request: Request) -> Response:
+    """Broadcast a revocation signed by the certificate authority."""
+    body = await parse_body(request, Revocation, MAX_BODY_BYTES)
+    try:
+        statement = bytes.fromhex(body.statement)
+    except ValueError as error:
+        raise InvalidInput(f"body: {error}") from None
+    return json_response(node_of(request).revoke(statement))
 
-    async def revoke(self, request: Request) -> Response:
-        """Broadcast a revocation signed by the certificate authority."""
-        try:
-            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Revocation)
-            statement = bytes.fromhex(body.statement)
-        except (msgspec.MsgspecError, ValueError) as error:
-            raise InvalidInput(f"body: {error}") from None
-        return json_response(self._node.revoke(statement))
+
+ROUTES = [
+    Route("/security", get_status),
+    Route("/security/reload", reload_keys, methods=["POST"]),
+    Route("/security/revoke", revoke_certificate, methods=["POST"]),
+]

@@ -12,39 +12,28 @@ from meshnode.server.machine_owner import is_from_owner, is_from_this_machine
 from meshnode.server.responses import json_response
 
 
-class SignInRoutes:
-    """Handlers for /sign-in and /sign-out."""
+async def get_identity(request: Request) -> Response:
+    """Return the sender's identity, or null for an anonymous reader, and whether a sign-in would show more runs."""
+    if request.user is not None:
+        return json_response({"actor": request.user.actor})
+    hides_runs = is_from_this_machine(request) and not await is_from_owner(request)
+    return json_response({"actor": None, **({"hides_local_runs": True} if hides_runs else {})})
 
-    def __init__(self, credentials: Credentials) -> None:
-        self._credentials = credentials
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/sign-in", self.show),
-            AccessRoute("session", "/sign-in", self.sign_in, "POST"),
-            AccessRoute("session", "/sign-out", self.sign_out, "POST"),
-        ]
+async def sign_in(request: Request) -> Response:
+    """Start a session. A session cannot renew itself."""
+    response = await get_identity(request)
+    if not request.user.is_session:
+        credentials: Credentials = request.app.state.credentials
+        _set_cookie(request, response, credentials.new_session(request.user), SESSION_LIFETIME_S)
+    return response
 
-    async def show(self, request: Request) -> Response:
-        """Return the sender's identity, or null for an anonymous reader, and whether a sign-in would show more runs."""
-        if request.user is not None:
-            return json_response({"actor": request.user.actor})
-        hides_runs = is_from_this_machine(request) and not await is_from_owner(request)
-        return json_response({"actor": None, **({"hides_local_runs": True} if hides_runs else {})})
 
-    async def sign_in(self, request: Request) -> Response:
-        """Start a session. A session cannot renew itself."""
-        response = await self.show(request)
-        if not request.user.is_session:
-            _set_cookie(request, response, self._credentials.new_session(request.user), SESSION_LIFETIME_S)
-        return response
-
-    async def sign_out(self, request: Request) -> Response:
-        """Delete the browser's session cookie."""
-        response = json_response({"actor": None})
-        _set_cookie(request, response, "", 0)
-        return response
+async def sign_out(request: Request) -> Response:
+    """Delete the browser's session cookie."""
+    response = json_response({"actor": None})
+    _set_cookie(request, response, "", 0)
+    return response
 
 
 def _set_cookie(request: Request, response: Response, value: str, lifetime_s: int) -> None:
@@ -52,3 +41,10 @@ def _set_cookie(request: Request, response: Response, value: str, lifetime_s: in
     is_tls = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https://")
     name = session_cookie_name(request.headers.get("host", "").encode("latin-1"))
     response.set_cookie(name, value, max_age=lifetime_s, secure=is_tls, httponly=True, samesite="strict")
+
+
+ROUTES = [
+    Route("/sign-in", get_identity),
+    AccessRoute("session", "/sign-in", sign_in, "POST"),
+    AccessRoute("session", "/sign-out", sign_out, "POST"),
+]

@@ -15,14 +15,13 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from meshnode.core.audit import audit
-from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.text.json_text import from_json
 from meshnode.core.text.parse_values import parse_typed
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Consistency
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import error_response, json_response, to_json
+from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 1024 * 1024  # fits two maximum-length strings, fully escaped
 BEAT_S = 5.0
@@ -43,115 +42,103 @@ class VariableWriteBody(msgspec.Struct, forbid_unknown_fields=True):
     timeout_s: float = 10.0
 
 
-class VariableRoutes:
-    """Handlers for /variables."""
+async def list_variables(request: Request) -> Response:
+    """List each variable's declaration, value and version."""
+    node = node_of(request)
+    await node.variables.state.freshness.require_known()
+    return json_response(node.variables.describe())
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/variables", self.all),
-            Route("/variables/{name:path}/history", self.history),
-            Route("/variables/{name:path}/watch", self.watch),
-            Route("/variables/{name:path}", self.one, methods=["GET"]),
-            Route("/variables/{name:path}", self.write, methods=["POST"]),
-        ]
+async def get_variable(request: Request) -> Response:
+    """Read a value at the level given by `?consistency=`."""
+    node = node_of(request)
+    name, consistency = request.path_params["name"], request.query_params.get("consistency", "cached")
+    if consistency not in get_args(Consistency):
+        raise InvalidInput(f"consistency {consistency!r}: must be one of {', '.join(get_args(Consistency))}")
+    value = await node.variables.get(name, consistency=cast("Consistency", consistency))
+    known = next((each for each in node.variables.describe() if each["name"] == name), None)
+    stale = {} if node.variables.freshness == "current" else {"stale": True}
+    return json_response({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
 
-    async def all(self, _: Request) -> Response:
-        """List each variable's declaration, value and version."""
-        await self._node.variables.state.freshness.require_known()
-        return json_response(self._node.variables.describe())
 
-    async def one(self, request: Request) -> Response:
-        """Read a value at the level given by `?consistency=`."""
-        name, consistency = request.path_params["name"], request.query_params.get("consistency", "cached")
-        if consistency not in get_args(Consistency):
-            raise InvalidInput(f"consistency {consistency!r}: must be one of {', '.join(get_args(Consistency))}")
-        value = await self._node.variables.get(name, consistency=cast("Consistency", consistency))
-        known = next((each for each in self._node.variables.describe() if each["name"] == name), None)
-        stale = {} if self._node.variables.freshness == "current" else {"stale": True}
-        return json_response({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
+async def get_history(request: Request) -> Response:
+    """Return a variable's retained changes, oldest first."""
+    return json_response(await node_of(request).variables.history(request.path_params["name"]))
 
-    async def history(self, request: Request) -> Response:
-        """Return a variable's retained changes, oldest first."""
-        return json_response(await self._node.variables.history(request.path_params["name"]))
 
-    async def watch(self, request: Request) -> Response:
-        """Stream changes as JSON lines, starting from `?after=VERSION`. Empty lines are keepalives.
+async def watch_variable(request: Request) -> Response:
+    """Stream changes as JSON lines, starting from `?after=VERSION`. Empty lines are keepalives.
 
-        `missed` is null, or the first and last version of a gap before this change.
-        """
-        name, after = request.path_params["name"], request.query_params.get("after")
-        if after is not None and not after.isdecimal():
-            raise InvalidInput(f"after {after!r}: a version must be a number")
-        await self._node.variables.history(name)  # raises if there is no such variable
-        if request.method == "HEAD":  # do not start an endless stream
-            return Response(media_type="application/x-ndjson")
-        watch = self._node.variables.watch(name, after=None if after is None else int(after))
+    `missed` is null, or the first and last version of a gap before this change.
+    """
+    node = node_of(request)
+    name, after = request.path_params["name"], request.query_params.get("after")
+    if after is not None and not after.isdecimal():
+        raise InvalidInput(f"after {after!r}: a version must be a number")
+    await node.variables.history(name)  # raises if there is no such variable
+    if request.method == "HEAD":  # do not start an endless stream
+        return Response(media_type="application/x-ndjson")
+    watch = node.variables.watch(name, after=None if after is None else int(after))
 
-        async def lines() -> AsyncIterator[bytes]:
-            next_change = asyncio.ensure_future(anext(watch))
-            try:
-                while True:
-                    done, _ = await asyncio.wait([next_change], timeout=BEAT_S)
-                    if not done:
-                        yield b"\n"
-                        continue
-                    yield to_json(next_change.result()) + b"\n"
-                    next_change = asyncio.ensure_future(anext(watch))
-            finally:
-                next_change.cancel()
-                watch.close()
-
-        return StreamingResponse(lines(), media_type="application/x-ndjson")
-
-    async def write(self, request: Request) -> Response:
-        """Set, compare-and-set, register or unregister a variable. Browser requests require `page_edits`."""
-        if "origin" in request.headers and not self._node.config.page_edits:
-            return error_response(
-                "edits_off", "the dashboard is read-only; start the node with --page-edits to edit", 403
-            )
+    async def lines() -> AsyncIterator[bytes]:
+        next_change = asyncio.ensure_future(anext(watch))
         try:
-            body: VariableWriteBody = from_json(await read_body(request, MAX_BODY_BYTES), VariableWriteBody)
-        except UNDECODABLE as error:
-            raise InvalidInput(f"body: {error}") from None
-        name, variables = request.path_params["name"], self._node.variables
-        match body.op:
-            case "set":
-                value = await self._value(name, body.value)
-                version = await variables.set(name, value, metadata=body.metadata, timeout_s=body.timeout_s)
-                audit("variable.set", target=name, version=version)
-                return json_response({"name": name, "value": value, "version": version})
-            case "cas":
-                expected, value = await self._value(name, body.expected), await self._value(name, body.value)
-                swapped = await variables.cas(name, expected, value, metadata=body.metadata, timeout_s=body.timeout_s)
-                if swapped:
-                    audit("variable.set", target=name)
-                return json_response({"name": name, "swapped": swapped})
-            case "register":
-                await variables.register(
-                    name,
-                    body.kind,
-                    _read(name, body.value, body.kind, body.choices),
-                    ge=body.ge,
-                    le=body.le,
-                    choices=_choices(body),
-                    description=body.description,
-                    timeout_s=body.timeout_s,
-                )
-                audit("variable.register", target=name)
-                return json_response({"name": name, "registered": True})
-            case "unregister":
-                await variables.unregister(name, timeout_s=body.timeout_s)
-                audit("variable.unregister", target=name)
-                return json_response({"name": name, "registered": False})
+            while True:
+                done, _ = await asyncio.wait([next_change], timeout=BEAT_S)
+                if not done:
+                    yield b"\n"
+                    continue
+                yield to_json(next_change.result()) + b"\n"
+                next_change = asyncio.ensure_future(anext(watch))
+        finally:
+            next_change.cancel()
+            watch.close()
 
-    async def _value(self, name: str, text: str) -> Any:
-        await self._node.variables.get(name)  # raises if the variable is unknown
-        known = next((each for each in self._node.variables.describe() if each["name"] == name), None)
-        return text if known is None else _read(name, text, known["type"], known["choices"])
+    return StreamingResponse(lines(), media_type="application/x-ndjson")
+
+
+async def write_variable(request: Request) -> Response:
+    """Set, compare-and-set, register or unregister a variable. Browser requests require `page_edits`."""
+    node = node_of(request)
+    if "origin" in request.headers and not node.config.page_edits:
+        return error_response("edits_off", "the dashboard is read-only; start the node with --page-edits to edit", 403)
+    body = await parse_body(request, VariableWriteBody, MAX_BODY_BYTES, user_text=True)
+    name, variables = request.path_params["name"], node.variables
+    match body.op:
+        case "set":
+            value = await _value(node, name, body.value)
+            version = await variables.set(name, value, metadata=body.metadata, timeout_s=body.timeout_s)
+            audit("variable.set", target=name, version=version)
+            return json_response({"name": name, "value": value, "version": version})
+        case "cas":
+            expected, value = await _value(node, name, body.expected), await _value(node, name, body.value)
+            swapped = await variables.cas(name, expected, value, metadata=body.metadata, timeout_s=body.timeout_s)
+            if swapped:
+                audit("variable.set", target=name)
+            return json_response({"name": name, "swapped": swapped})
+        case "register":
+            await variables.register(
+                name,
+                body.kind,
+                _read(name, body.value, body.kind, body.choices),
+                ge=body.ge,
+                le=body.le,
+                choices=_choices(body),
+                description=body.description,
+                timeout_s=body.timeout_s,
+            )
+            audit("variable.register", target=name)
+            return json_response({"name": name, "registered": True})
+        case "unregister":
+            await variables.unregister(name, timeout_s=body.timeout_s)
+            audit("variable.unregister", target=name)
+            return json_response({"name": name, "registered": False})
+
+
+async def _value(node: ServedNode, name: str, text: str) -> Any:
+    await node.variables.get(name)  # raises if the variable is unknown
+    known = next((each for each in node.variables.describe() if each["name"] == name), None)
+    return text if known is None else _read(name, text, known["type"], known["choices"])
 
 
 def _read(name: str, text: str, kind: str, choices: list[str]) -> Any:
@@ -166,3 +153,12 @@ def _choices(body: VariableWriteBody) -> Any:
         return None
     # A module variable maps names to builders. Apps define the builders, so only the names matter here.
     return dict.fromkeys(body.choices, str) if body.kind == "module" else body.choices
+
+
+ROUTES = [
+    Route("/variables", list_variables),
+    Route("/variables/{name:path}/history", get_history),
+    Route("/variables/{name:path}/watch", watch_variable),
+    Route("/variables/{name:path}", get_variable, methods=["GET"]),
+    Route("/variables/{name:path}", write_variable, methods=["POST"]),
+]

@@ -112,7 +112,7 @@ async def test_every_route_against_every_credential(
         served = {("GET", "/v1/models"), ("GET", "/v1/models/{name}"), *(("POST", f"/v1/{p}") for p in PATHS.values())}
         for route in routes_of(app):
             served |= {(method, re.sub(r":\w+}", "}", route.path)) for method in (route.methods or {"GET"}) - {"HEAD"}}
-            route.app = json_response("reached")  # an allowed POST /leave must not stop the node
+            monkeypatch.setattr(route, "app", json_response("reached"))  # POST /leave must not stop the node
         rules = {(method, path): rule for (rule, method), paths in RULES.items() for path in paths.split()}
         assert served == rules.keys(), "decide who may use each route, and list it in RULES"
 

@@ -10,7 +10,7 @@ import pytest
 from meshnode.cli.monitoring.tap import readable
 from meshnode.core.tracing import Span
 from meshnode.errors import InvalidInput
-from meshnode.server.routes.tap import TapRoutes
+from meshnode.server.routes.tap import _put_variables
 from meshnode.server.status.peer_handlers import MAX_BUFFERED_SPANS, matcher, own_spans
 from meshnode.state import watch
 from tests.meshnode.server.standin import PATIENCE_S, StandIn
@@ -55,7 +55,7 @@ async def test_missed_changes_are_reported(monkeypatch: pytest.MonkeyPatch) -> N
     node = StandIn()
     await node.variables.register("n", int, 0)
     lines: asyncio.Queue[bytes] = asyncio.Queue()
-    following = asyncio.create_task(TapRoutes(node)._put_variables(lines))
+    following = asyncio.create_task(_put_variables(node, lines))
     await asyncio.sleep(0)
     for value in (1, 2, 3):  # without a pause: only the last is still there to be read
         await node.variables.set("n", value)

@@ -1,0 +1,123 @@
+"""The node itself over HTTP: probes, status, configuration and metrics, handler calls, and leaving the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+import structlog
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+
+from meshnode.core.text.redaction import hide_secrets
+from meshnode.errors import InvalidInput
+from meshnode.server.access_rules import AccessRoute
+from meshnode.server.cancellation import Cancellable
+from meshnode.server.health import why_not_ready
+from meshnode.server.prometheus import exporter
+from meshnode.server.request_body import parse_body
+from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
+
+MAX_CALL_BYTES = 16 * 1024 * 1024
+
+log = structlog.get_logger("meshnode.http")
+
+
+class CallBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of POST /call. `to` is a node's name or id (default: this node); `timeout_s` defaults to the node's."""
+
+    method: str
+    args: Any = None
+    to: str | None = None
+    timeout_s: float | None = None
+
+
+async def check_liveness(_: Request) -> Response:
+    """Liveness probe: succeeds whenever the event loop is responsive."""
+    return PlainTextResponse("ok\n")
+
+
+async def check_readiness(request: Request) -> Response:
+    """Readiness probe: 200 if the node accepts work, or 503 with the reason."""
+    node = node_of(request)
+    why_not = why_not_ready(node)
+    if why_not is not None:
+        return PlainTextResponse(f"not ready: {why_not}\n", 503)
+    freshness = node.mesh.state.freshness
+    return PlainTextResponse("ready\n" if freshness.is_synced else f"ready, but {freshness.problem}\n")
+
+
+async def get_health(request: Request) -> Response:
+    """Return per-component and overall health. Always 200; use `/readyz` to route traffic."""
+    components = hide_secrets(node_of(request).health())  # errors may quote secrets
+    degraded = any(part.get("status") not in ("ok", "off") for part in components.values())
+    return json_response({"status": "degraded" if degraded else "ok", "components": components})
+
+
+async def get_status(request: Request) -> Response:
+    """Return the node's status, as printed by `meshnode status --json`."""
+    return json_response(node_of(request).status())
+
+
+async def list_tools(request: Request) -> Response:
+    """This node's tools with their schemas, as `meshnode tools --json` prints them."""
+    return json_response(node_of(request).tools())
+
+
+async def get_config(request: Request) -> Response:
+    """Return the effective config and each value's source, with secrets redacted."""
+    config = node_of(request).config
+    values = hide_secrets(config.model_dump(mode="json"))
+    return json_response({"values": values, "set": sorted(config.model_fields_set), "sources": config.sources})
+
+
+async def get_metrics(request: Request) -> Response:
+    """Return metrics in the Prometheus text format."""
+    state = request.app.state
+    if not hasattr(state, "export_metrics"):
+        state.export_metrics = exporter(node_of(request))
+    return Response(state.export_metrics(), media_type="text/plain; version=0.0.4; charset=utf-8")
+
+
+async def call_handler(request: Request) -> Response:
+    """Call a handler on this node or a peer."""
+    node = node_of(request)
+    body = await parse_body(
+        request, CallBody, MAX_CALL_BYTES, expected="{method, args, to, timeout_s} as JSON", user_text=True
+    )
+    if body.timeout_s is not None and not 0 < body.timeout_s <= 86_400:
+        raise InvalidInput(f"timeout_s: must be above 0 and at most 86400, got {body.timeout_s}")
+    peer = body.to if body.to is not None else str(node.ready["node_id"])
+    return json_response({"result": await node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
+
+
+async def leave(request: Request) -> Response:
+    """Retire the node, then drain it in the background, so that the response is sent before the server stops."""
+    node = node_of(request)
+    remaining = await node.retire()
+    state = request.app.state
+    if not hasattr(state, "leaving"):
+        state.leaving = asyncio.get_running_loop().create_task(node.drain(), name="leave")
+        state.leaving.add_done_callback(_log_failed_leave)
+    return json_response({"leaving": node.ready["name"], "pid": node.ready["pid"], **remaining}, 202)
+
+
+def _log_failed_leave(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("leaving failed", error=repr(error), exc_info=error)
+
+
+ROUTES = [
+    AccessRoute("public", "/healthz", check_liveness),
+    AccessRoute("public", "/readyz", check_readiness),
+    Route("/health", get_health),
+    Route("/status", get_status),
+    Route("/tools", list_tools),
+    Route("/config", get_config),
+    Route("/metrics", get_metrics),
+    Route("/call", Cancellable(call_handler), methods=["POST"]),
+    Route("/leave", leave, methods=["POST"]),
+]
