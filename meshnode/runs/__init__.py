@@ -18,9 +18,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from meshnode.runs.reader import KeptRun, find, load, newest, title_of
+    from meshnode.runs.reader import KeptRun as KeptRun
+    from meshnode.runs.reader import StoredRun, find, load, newest, title_of
 
-__all__ = ["KeptRun", "find", "load", "newest", "title_of"]
+__all__ = ["StoredRun", "find", "load", "newest", "title_of"]
 
 # `from meshnode.runs import store` looks for an attribute before it imports the submodule.
 _SUBMODULES = ("comparison", "reader", "rescoring", "score_history", "store")

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 _OBSERVED = (forward_rows.KIND, request_rows.KIND)  # the user's script does the scoring, and the rows are its calls
 
 
-def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> KeptRun:
+def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> StoredRun:
     """Load a run by id or name, or the newest run.
 
     runs: a run store's URL. node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh. With
@@ -82,9 +82,9 @@ def newest(limit: int = 20, *, runs: str | None = None, node: str | node_registr
         store.close()
 
 
-def find(store: Runs, run: str) -> KeptRun:
+def find(store: Runs, run: str) -> StoredRun:
     """Find a run in an open store. "last" means the newest, unless a run has that name."""
-    return KeptRun(store, resolve_run(store, run))
+    return StoredRun(store, resolve_run(store, run))
 
 
 def title_of(run: Run) -> str:
@@ -98,12 +98,12 @@ def _find_node(node: str | node_registry.LocalNode, runs: str | None) -> node_re
     return node_registry.find(node) if isinstance(node, str) else node
 
 
-def _load_from_mesh(run: str, node: node_registry.LocalNode) -> KeptRun:
+def _load_from_mesh(run: str, node: node_registry.LocalNode) -> StoredRun:
     store = RemoteRuns(lambda params: http_query(node, f"/data/runs/{params.pop('run')}/records", params))
-    return KeptRun(store, store.load_run(check_run_id(run)))
+    return StoredRun(store, store.load_run(check_run_id(run)))
 
 
-def _load_through_local_nodes(run: str, local: Run | None) -> KeptRun | None:
+def _load_through_local_nodes(run: str, local: Run | None) -> StoredRun | None:
     """Return the best match in the meshes of this machine's nodes, or None unless it is better than `local`.
 
     Raises Unreachable if a mesh may have a better match, but cannot read it.
@@ -111,7 +111,7 @@ def _load_through_local_nodes(run: str, local: Run | None) -> KeptRun | None:
     is_id = local is not None and local.run_id == run
     if local is not None and is_id and not local.settings.get("detached"):
         return None
-    found: list[KeptRun] = []
+    found: list[StoredRun] = []
     # A node in this process may be waiting for this very thread, so it is only the last resort.
     nodes = [node for node in node_registry.running() if local is None or node.pid != os.getpid()]
     for node in {node.mesh_id: node for node in nodes}.values():
@@ -133,7 +133,7 @@ def _load_through_local_nodes(run: str, local: Run | None) -> KeptRun | None:
     return best if not is_id and best.run.created > local.created else None
 
 
-class KeptRun:
+class StoredRun:
     """A stored evaluation or optimisation, read lazily. Call `close`, or use it as a context manager."""
 
     def __init__(self, store: RunReader, run: Run) -> None:
@@ -253,13 +253,15 @@ class KeptRun:
         found = None if first is None else next(self.rows(indexes=[first]), None)
         return list(found.prediction) if found is not None and isinstance(found.prediction, Mapping) else ()
 
-    def finished(self, indexes: Iterable[int]) -> list[Finished]:
+    def raw_rows(self, indexes: Iterable[int]) -> list[Finished]:
         """Return raw rows by their index in the store."""
         return self._store.load_rows(self.run_id, list(indexes))
 
-    def every(self, first: int = 0) -> Iterator[Finished]:
+    def iter_raw_rows(self, first: int = 0) -> Iterator[Finished]:
         """Yield raw rows from index `first` to the end of that evaluation."""
         return all_rows(self._store, self.run_id, first, SPAN)
+
+    finished, every = raw_rows, iter_raw_rows  # their names in earlier releases
 
     def models(self) -> list[Use]:
         """Return the total usage per model over all rows and trials."""
@@ -281,7 +283,7 @@ class KeptRun:
         """Return an optimisation's trials in order."""
         return load_trials(self._store, self.run_id) if self.run.kind == KIND else []
 
-    def compare(self, later: KeptRun) -> Comparison:
+    def compare(self, later: StoredRun) -> Comparison:
         """Compare a later run with this one, example by example. `apart` flags a different program or metric.
 
         An optimisation is represented by its best trial, as in `score` and `state`. Raises InvalidInput for a job.
@@ -336,9 +338,11 @@ class KeptRun:
         checkpoint = self._store.load_checkpoint(self.run_id)
         is_remote = isinstance(self._store, RemoteRuns)
         with closing(open_runs(default_url())) if is_remote else nullcontext(cast("Runs", self._store)) as store:
-            return rescore(self.run, self.every(), checkpoint.state if checkpoint else None, store, metric, score, name)
+            return rescore(
+                self.run, self.iter_raw_rows(), checkpoint.state if checkpoint else None, store, metric, score, name
+            )
 
-    def diff(self, later: KeptRun) -> list[str]:
+    def diff(self, later: StoredRun) -> list[str]:
         """Return a unified diff of the two program states, as lines."""
         return diff_of(self.state, later.state)
 
@@ -353,7 +357,7 @@ class KeptRun:
     def _trial(self, number: int | None = None) -> TrialRows:
         return TrialRows(self.run_id, self.best_trial if number is None else number)
 
-    def __enter__(self) -> KeptRun:
+    def __enter__(self) -> StoredRun:
         return self
 
     def __exit__(
@@ -367,3 +371,6 @@ class KeptRun:
 
     def _repr_html_(self) -> str:
         return html_table(repr(self)[1:-1], self.rows(worst=10))
+
+
+KeptRun = StoredRun  # its name in earlier releases

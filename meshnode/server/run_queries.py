@@ -30,7 +30,7 @@ from meshnode.optimization.results import summary
 from meshnode.optimization.search_space import Trial
 from meshnode.optimization.tradeoff import trade_offs
 from meshnode.programs.state_validation import MODEL
-from meshnode.runs import KeptRun, title_of
+from meshnode.runs import StoredRun, title_of
 from meshnode.runs.comparison import Pair
 from meshnode.runs.store import default_url, open_runs
 from meshnode.runs.store.remote import read_records
@@ -171,7 +171,7 @@ def rows(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any
         return [_brief(row, labels) for row in trial.select(store, wanted)]
 
 
-def _labels_of(run: KeptRun, first: Iterable[Finished]) -> set[str]:
+def _labels_of(run: StoredRun, first: Iterable[Finished]) -> set[str]:
     sample = [to_stored_row(row) for row in first if len(row.outcome) <= HEAVY_BYTES]
     return label_fields(sample, () if any(row.error is None for row in sample) else run.predicted())
 
@@ -200,10 +200,10 @@ def beside(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]:
 
 def compare_remote(store: RunReader, params: Mapping[str, str]) -> dict[str, Any]:
     """Like `beside`, for runs on different nodes."""
-    return _comparison(*(KeptRun(store, store.load_run(params[name])) for name in ("run", "other")))
+    return _comparison(*(StoredRun(store, store.load_run(params[name])) for name in ("run", "other")))
 
 
-def _comparison(before: KeptRun, after: KeptRun) -> dict[str, Any]:
+def _comparison(before: StoredRun, after: StoredRun) -> dict[str, Any]:
     found = before.compare(after)
     changed = found.changed
     shown = changed if len(changed) <= MAX_PAIRS else changed[: MAX_PAIRS // 2] + changed[-MAX_PAIRS // 2 :]
@@ -314,7 +314,7 @@ def _store() -> Iterator[Runs]:
 
 
 @contextmanager
-def _run(params: Mapping[str, str], meshes: Meshes = None) -> Iterator[KeptRun]:
+def _run(params: Mapping[str, str], meshes: Meshes = None) -> Iterator[StoredRun]:
     with _store() as store:
         yield _find(store, params["run"], meshes)
 
@@ -327,11 +327,11 @@ def _visible_runs(store: Runs, meshes: Meshes, limit: int) -> list[Run]:
     return list(islice((run for run in all_runs(store) if _is_visible(run, meshes)), limit))
 
 
-def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
+def _find(store: Runs, run_id: str, meshes: Meshes) -> StoredRun:
     """Find a run. A private run gives the same error as an unknown one, and the error lists no private ids."""
     for run in matching_runs(store, run_id):
         if _is_visible(run, meshes):
-            return KeptRun(store, run)
+            return StoredRun(store, run)
     raise no_such_run(run_id, _visible_runs(store, meshes, 5))
 
 
@@ -341,7 +341,7 @@ def _trial(params: Mapping[str, str], meshes: Meshes) -> Iterator[tuple[Runs, Tr
         yield store, _trial_rows(_find(store, params["run"], meshes), params)
 
 
-def _trial_rows(run: KeptRun, params: Mapping[str, str]) -> TrialRows:
+def _trial_rows(run: StoredRun, params: Mapping[str, str]) -> TrialRows:
     return TrialRows(run.run_id, _number(params, "trial", run.best_trial, 0, 1_000_000))
 
 

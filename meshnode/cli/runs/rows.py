@@ -14,7 +14,7 @@ from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
     from meshnode.evaluation.results import Row
-    from meshnode.runs import KeptRun
+    from meshnode.runs import StoredRun
     from meshnode.runs.comparison import Comparison
 
 RETRY_HINT = "run them again with --resume RUN --retry-failed"
@@ -78,7 +78,7 @@ def _row_json(row: Row) -> dict[str, Any]:
     return {**fields, "error": fields["error"] and fields["error"][:3]}  # released as [type, message, traceback]
 
 
-def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
+def print_comparison(before: StoredRun, after: StoredRun, most: int) -> None:
     """Print the score difference, its significance, the most changed rows and the program diff."""
     unscored = next((run for run in (before, after) if not run.is_scored), None)
     if unscored and not (before.is_job or after.is_job):  # `compare` rejects a job

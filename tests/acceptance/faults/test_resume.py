@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.runs import KeptRun
+from meshnode.runs import StoredRun
 from meshnode.runs.store import open_runs
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.e2e.lm_app import examples
@@ -49,7 +49,7 @@ def wait_for_progress(cluster: Cluster, model: ModelServer, node: str | None = N
     wait_until(lambda: model.asked >= COUNT // 3, "a third of the questions")
     with closing(open_runs(cluster.environment["MESHNODE_RUNS"])) as store:
         [run] = wait_until(store.list_runs, "the run")
-        wait_until(lambda: any(node in (None, row.node) for row in KeptRun(store, run).rows()), "a stored row")
+        wait_until(lambda: any(node in (None, row.node) for row in StoredRun(store, run).rows()), "a stored row")
 
 
 def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, model: ModelServer, data: Path) -> None:

@@ -13,7 +13,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.labels import split
 from meshnode.evaluation.table_export import CsvLines, error_line
-from meshnode.runs import KeptRun
+from meshnode.runs import StoredRun
 from meshnode.runs.store import open_runs
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, client, mesh_of
 
@@ -70,7 +70,7 @@ async def test_two_runs_are_compared_example_by_example(url):
     mesh, _ = mesh_of(1, lambda inputs: {"answer": inputs["question"].upper()})
     await evaluate(mesh, "qa", DATA[::-1], metric="exact", runs=url, state=b'{"instructions":"SHOUT!"}')
     store = open_runs(url)
-    after, before = (KeptRun(store, run) for run in store.list_runs())
+    after, before = (StoredRun(store, run) for run in store.list_runs())
     found = before.compare(after)
     assert (found.pairs, found.better, found.worse, found.difference) == (5, 2, 0, 40.0)
     assert before.diff(after)[-2:] == ["-instructions: Shout.", "+instructions: SHOUT!"]
