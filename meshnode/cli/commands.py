@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from importlib import import_module
+from itertools import pairwise
 
 import click
+
+from meshnode.cli.common.output import print_text
 
 #: name: "module:attribute" in this package, in the order of the help.
 COMMANDS = {
@@ -18,7 +21,7 @@ COMMANDS = {
     "status": "monitoring.status:status",
     "health": "monitoring.status:health",
     "doctor": "doctor.command:doctor",
-    "page": "monitoring.dashboard:page",
+    "dashboard": "monitoring.dashboard:dashboard",
     "top": "monitoring.top:top",
     "tap": "monitoring.tap:tap",
     "advice": "monitoring.advice:advice",
@@ -51,7 +54,18 @@ COMMANDS = {
     "wal": "admin.wal:wal",
 }
 
-#: Help headings, keyed by the first command under each.
+#: Names of earlier releases, which no help lists.
+ALIASES = {"page": "dashboard"}
+
+#: The commands that `--help` lists, by heading.
+EVERYDAY = {
+    "Set up a mesh": ("start",),
+    "Run scripts and programs": ("submit", "logs", "runs", "eval", "optimize"),
+    "Use models": ("models", "ask", "spend"),
+    "Inspect the mesh": ("members", "dashboard", "doctor"),
+}
+
+#: The headings of `--help-all`, keyed by the first command under each.
 HEADINGS = {
     "init": "Start and stop",
     "members": "Inspect the mesh",
@@ -60,19 +74,21 @@ HEADINGS = {
     "vars": "Share variables and call handlers",
     "keygen": "Set up and repair",
 }
+_HELP_ALL = "meshnode.help_all"
 
 
 class LazyGroup(click.Group):
     """A group that imports its commands lazily."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in help order."""
+        """Return the command names in help order, and then their aliases."""
         del ctx
-        return list(COMMANDS)
+        return [*COMMANDS, *ALIASES]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return a command, or None if it is unknown."""
         del ctx
+        cmd_name = ALIASES.get(cmd_name, cmd_name)
         if cmd_name not in COMMANDS:
             return None
         module, _, attribute = COMMANDS[cmd_name].partition(":")
@@ -85,21 +101,41 @@ class LazyGroup(click.Group):
         return {name: command for name in COMMANDS if (command := self.get_command(context, name)) is not None}
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands under their headings, with their short help."""
-        del ctx
+        """List the everyday commands, or all for --help-all, under headings and with their short help."""
+        shows_all = _HELP_ALL in ctx.meta
         width = max(map(len, COMMANDS))
-        room = formatter.width - 6 - width
-        sections: list[tuple[str, list[tuple[str, str]]]] = []
-        for name, command in self.commands_by_name().items():
-            if name in HEADINGS:
-                sections.append((HEADINGS[name], []))
-            sections[-1][1].append((name.ljust(width), command.get_short_help_str(room)))
-        for heading, rows in sections:
+        for heading, names in (sections() if shows_all else EVERYDAY).items():
+            commands = ((name, command) for name in names if (command := self.get_command(ctx, name)) is not None)
+            room = formatter.width - 6 - width
             with formatter.section(heading):
-                formatter.write_dl(rows)
+                formatter.write_dl(
+                    [(name.ljust(width), command.get_short_help_str(room)) for name, command in commands]
+                )
+        if not shows_all:
+            formatter.write_paragraph()
+            formatter.write_text("To list all commands, run `meshnode --help-all`.")
+
+
+def sections() -> dict[str, tuple[str, ...]]:
+    """Return all command names by heading."""
+    names = tuple(COMMANDS)
+    starts = [*map(names.index, HEADINGS), len(names)]
+    return {
+        heading: names[start:end] for heading, (start, end) in zip(HEADINGS.values(), pairwise(starts), strict=True)
+    }
+
+
+def _show_all_help(context: click.Context, _parameter: click.Parameter, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        context.meta[_HELP_ALL] = True
+        print_text(context.get_help())
+        context.exit()
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "--help-all", is_flag=True, is_eager=True, expose_value=False, callback=_show_all_help, help="List all commands."
+)
 @click.version_option(package_name="meshnode")
 def cli() -> None:
     """A peer-to-peer mesh that runs, evaluates and improves LM programs."""

@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from meshnode.core.config.node import Config
+from meshnode.core.host.join_settings import NODE_STOPPED, settings_for_saved_mesh
 from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.detached.blocking_api import BlockingDetachedRuns
@@ -393,15 +394,28 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     seeds: gossip addresses (HOST:PORT). app: an App or its location ("app:app"); its programs run locally if no node
     has them. settings: `Config` fields. Inside a job, no seeds are needed, and hosts run the app from its files.
 
+    Without seeds, it joins the mesh saved by `meshnode up` or `meshnode join`. If there is none, or with `seeds=()` or
+    a `key_file`, `data_dir` or `role` of its own, this process is a mesh by itself.
+
     Raises JoinError if no seed responds within `join_timeout_s`.
     """
     refuse_while_loading("connect to a mesh")
     if app is not None:
         check_app(app)
         app = load_app(app) if isinstance(app, str) else app
-    if seeds or not is_in_job():  # a job's variables name its mesh
-        settings["seeds"] = seeds
+    if seeds or "seeds" in settings:
+        settings["seeds"] = seeds or settings["seeds"]
+    elif not is_in_job():  # a job's variables name its mesh
+        is_own_node = not settings.keys().isdisjoint(("key_file", "data_dir", "role"))
+        settings = {"seeds": (), **({} if is_own_node else _saved_mesh_settings()), **settings}
     return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings}), app)
+
+
+def _saved_mesh_settings() -> dict[str, Any]:
+    saved = settings_for_saved_mesh()
+    if saved is not None and not saved["seeds"]:
+        log.warning(f"continuing without the mesh: {NODE_STOPPED}")
+    return saved if saved is not None and saved["seeds"] else {}
 
 
 async def _start(config: Config, app: App | None) -> Node:

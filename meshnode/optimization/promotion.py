@@ -23,6 +23,7 @@ from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, RemoteError, TooLarge
 from meshnode.evaluation.pinning import require_model
 from meshnode.evaluation.promoted_state import BARRIER_S, EMPTY, digest_of, starting_promotion
+from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.single_call import ProgramResponse, call_program
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
@@ -70,17 +71,26 @@ class Programs:
         timeout_s: float | None = None,
         user: str = "",
         on_warning: Callable[[str], None] | None = None,
+        distributed: Distributed = "auto",
     ) -> ProgramResponse:
         """Run a program once, with its promoted state unless `state` is given. user: who pays for its model requests.
 
         on_warning: receives the ways in which the call differed from one Python process, which are also logged.
+        distributed: where to run, as for `evaluate`.
 
         Raises RemoteError if the program raised, MeshTimeout, BudgetUsedUp, UnknownMethod or Unreachable.
         """
         timeout_s = self._timeout_of(program) if timeout_s is None else timeout_s
         try:
             return await call_program(
-                self._mesh, program, inputs, state=state, timeout_s=timeout_s, user=user, on_warning=on_warning
+                self._mesh,
+                program,
+                inputs,
+                state=state,
+                timeout_s=timeout_s,
+                user=user,
+                on_warning=on_warning,
+                distributed=distributed,
             )
         except RemoteError as error:
             raise error.__cause__ or error from None

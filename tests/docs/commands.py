@@ -8,6 +8,7 @@ from inspect import cleandoc
 import click
 
 from meshnode.cli.commands import HEADINGS, cli
+from meshnode.cli.connection.flags import RenamedOption
 from tests.docs.pages import ROOT
 
 PAGE = ROOT / "docs" / "commands.md"
@@ -17,13 +18,32 @@ ABOUT = """\
 `meshnode COMMAND --help` prints the same text.
 
 - `--json` prints one JSON value on stdout, for scripts. Messages and progress go to stderr.
-- `--node NAME` or `--node HOST:HTTPPORT` selects the node. It is needed only if you have no local node, or
-  several whose responses would differ. For a node on another machine see
-  [operating.md](operating.md#ports-and-addresses).
+- `meshnode --help` lists the everyday commands, and `meshnode --help-all` all of them.
+- `--on HOST` chooses the host that a command reports on or changes, by name or id.
 - A command exits with 0 on success, 1 on failure, 2 on a usage error, and 130 after Ctrl-C.
-  An error is one line on stderr that begins with `error:`."""
+  An error is one line on stderr that begins with `error:`.
+
+## Reaching a mesh
+
+A machine that ran `meshnode up` or `meshnode join` needs no flags. Every command that uses a mesh takes the first of
+these that applies:
+
+| given | the command uses |
+|---|---|
+| `--node NAME`, `--node HOST:HTTPPORT` or `--node URL` | that node's HTTP API |
+| `--seed HOST:PORT` | a temporary client, which joins through that member and leaves when the command ends |
+| a node on this machine | its HTTP API; among several meshes, the saved one |
+| the saved mesh, whose node is stopped | a temporary client |
+
+- For `--node` on another machine, see [operating.md](operating.md#ports-and-addresses). `--tls-ca FILE` names the
+  issuer of its certificate.
+- With `--seed`, `--mesh-key FILE` defaults to the key of a local node in that mesh, or of the saved mesh.
+- `leave`, `keys reload`, `models reload`, `models key shared` and `models env` need the HTTP port of a running node,
+  so their `--seed` must be a node on this machine.
+- With `--app` or `--here`, the work runs in this process, with the saved mesh's models and variables. `--no-mesh`
+  leaves the mesh out."""
 #: Options documented once, in the introduction.
-COMMON = {"--node", "--json", "--help"}
+COMMON = {"--node", "--tls-ca", "--json", "--help"}
 #: A command that shares more options than this with an earlier one links to it instead.
 MANY = 10
 
@@ -32,7 +52,7 @@ def written() -> str:
     """Render the page."""
     documented: dict[str, set[str]] = {}
     commands = (line for name in cli.commands_by_name() for line in _command(name, documented))
-    return "\n".join([ABOUT, *_overview(), *commands, ""])
+    return "\n".join([ABOUT, "\n## All commands", *_overview(), *commands, ""])
 
 
 def _overview() -> Iterator[str]:
@@ -53,10 +73,10 @@ def _command(name: str, documented: dict[str, set[str]], above: click.Context | 
     yield f"`{f'{context.command_path} {usage}'.strip()}`\n"
     yield cleandoc(command.help or "")
     options = {
-        ", ".join(one.opts + one.secondary_opts)
+        ", ".join(one.opts[:1] if isinstance(one, RenamedOption) else one.opts + one.secondary_opts)
         + f" {one.make_metavar(context)}" * (not one.is_flag and not one.count): one.help
         for one in command.get_params(context)
-        if isinstance(one, click.Option) and not COMMON.intersection(one.opts)
+        if isinstance(one, click.Option) and not COMMON.intersection(one.opts) and not _is_mesh_option(one)
     }
     path = context.command_path
     like = next((other for other, its in documented.items() if len(its & options.keys()) > MANY), None)
@@ -70,6 +90,11 @@ def _command(name: str, documented: dict[str, set[str]], above: click.Context | 
     if isinstance(command, click.Group):
         for inner in command.list_commands(context):
             yield from _command(inner, documented, context)
+
+
+def _is_mesh_option(option: click.Option) -> bool:
+    """`start`, `doctor` and `keys` have flags of these names with meanings of their own."""
+    return option.opts[0] in ("--seed", "--mesh-key") and not option.expose_value
 
 
 def _first_sentence(command: click.Command) -> str:

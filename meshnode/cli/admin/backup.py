@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option, runs_option
+from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import print_json, print_status
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_stream
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 
 if TYPE_CHECKING:
@@ -21,9 +23,9 @@ PATH = click.Path(path_type=Path, dir_okay=False)
 
 @click.command()
 @click.argument("file", type=PATH)
-@node_option
+@mesh_options
 @json_option
-def backup(file: Path, node: str | None, as_json: bool) -> None:
+def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
     """Back up a running mesh to FILE.
 
     The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key

@@ -14,9 +14,11 @@ from pathlib import Path
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_line, print_status
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import ConfigError
 
 PATH = click.Path(path_type=Path)
@@ -119,9 +121,9 @@ def sign(
 @ca.command()
 @click.argument("node_id", metavar="NODEID")
 @ca_option
-@node_option
+@mesh_options
 @json_option
-def revoke(node_id: str, authority: Path, node: str | None, as_json: bool) -> None:
+def revoke(node_id: str, authority: Path, node: MeshConnection, as_json: bool) -> None:
     """Permanently remove a node from the mesh.
 
     Every node closes its connections to it.

@@ -16,22 +16,36 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.join_settings import resolve_node_path
+from meshnode.core.host.saved_mesh import load_saved_mesh
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyfile import KeyFile
 
 PATH = click.Path(path_type=Path)
+
+
+def _or_saved_key(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path:
+    if path is not None:
+        return path
+    if (saved := load_saved_mesh()) is None:
+        raise click.MissingParameter(ctx=context, param=parameter)
+    return saved.key_file
+
+
 key_file_option = click.option(
     "--mesh-key",
     "path",
     metavar="FILE",
     type=PATH,
     envvar="MESHNODE_KEY_FILE",
-    required=True,
-    help="The mesh key file [$MESHNODE_KEY_FILE].",
+    callback=_or_saved_key,
+    help="The mesh key file [$MESHNODE_KEY_FILE, or the saved mesh's].",
 )
 no_reload_option = click.option("--no-reload", is_flag=True, help="Do not make local nodes reload the file.")
 
@@ -130,9 +144,9 @@ def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 
 
 @keys.command()
-@node_option
+@mesh_options
 @json_option
-def reload(node: str | None, as_json: bool) -> None:
+def reload(node: MeshConnection, as_json: bool) -> None:
     """Reload a node's mesh key file."""
     result = post(node, "/security/reload")
     if as_json:
@@ -153,7 +167,6 @@ def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> 
 
 def reload_local_nodes(path: Path) -> dict[str, Any]:
     """Reload the key file on every local node that uses it. Returns the responses by node name."""
-    from meshnode.cli.connection.temporary_node import resolve_node_path
     from meshnode.core.host.node_registry import running
 
     result = {}

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -31,18 +33,18 @@ def raft() -> None:
 
 @raft.command()
 @click.argument("target", metavar="NODE")
-@node_option
+@mesh_options
 @json_option
-def transfer(target: str, node: str | None, as_json: bool) -> None:
+def transfer(target: str, node: MeshConnection, as_json: bool) -> None:
     """Transfer leadership to NODE, which must be a voter."""
     _change("transfer", target, node, as_json, lambda _: f"{target} is the leader")
 
 
 @raft.command()
 @click.argument("target", metavar="NODE")
-@node_option
+@mesh_options
 @json_option
-def add(target: str, node: str | None, as_json: bool) -> None:
+def add(target: str, node: MeshConnection, as_json: bool) -> None:
     """Make NODE a voter.
 
     It starts as a learner, and is promoted once it has the whole log and the voter count would stay odd.
@@ -52,14 +54,14 @@ def add(target: str, node: str | None, as_json: bool) -> None:
 
 @raft.command()
 @click.argument("target", metavar="NODE")
-@node_option
+@mesh_options
 @json_option
-def remove(target: str, node: str | None, as_json: bool) -> None:
+def remove(target: str, node: MeshConnection, as_json: bool) -> None:
     """Retire NODE, which is stopped or dead, without waiting for its replacement."""
     _change("remove", target, node, as_json, lambda after: _describe_removal(target, after))
 
 
-def _change(op: str, target: str, node: str | None, as_json: bool, done: Callable[[Any], str]) -> None:
+def _change(op: str, target: str, node: MeshConnection, as_json: bool, done: Callable[[Any], str]) -> None:
     after = post(node, "/raft", {"op": op, "node": target})
     print_json(after) if as_json else print_status(done(after))
 

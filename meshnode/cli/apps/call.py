@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from meshnode.cli.common.options import DashValueCommand, json_option, node_option
+from meshnode.cli.common.options import DashValueCommand, json_option
 from meshnode.cli.common.output import print_json, print_status
+from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.node_registry import LocalNode, process_start, running
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
-
-if TYPE_CHECKING:
-    from meshnode.core.host.node_registry import LocalNode
 
 _RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and another node with a data directory"
 
@@ -21,7 +21,7 @@ _RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and anothe
 @click.command(cls=DashValueCommand)
 @click.argument("method")
 @click.argument("args", metavar="[ARGS-JSON]", default="null")
-@click.option("--to", metavar="NAME", help="The node that has the handler, by name or id [the local node].")
+@host_option("The node that has the handler, by name or id [the local node, or the seed].", "--to")
 @click.option(
     "--timeout",
     "timeout_s",
@@ -29,32 +29,34 @@ _RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and anothe
     type=click.FloatRange(0.001, 86_400),
     help="Seconds to wait for the response.",
 )
-@node_option
+@mesh_options
 @json_option
-def call(method: str, args: str, to: str | None, timeout_s: float | None, node: str | None, as_json: bool) -> None:
+def call(
+    method: str, args: str, host: str | None, timeout_s: float | None, node: MeshConnection, as_json: bool
+) -> None:
     """Call a handler on a node and print the result.
 
     ARGS-JSON is one JSON value. Anything else is passed as a string.
     """
     del as_json  # the result can be any value, so it is always JSON
-    body = {"method": method, "args": _parse(args), "to": to, "timeout_s": timeout_s}
+    value = _parse(args)
+    target, host = _route(node, host, method)
+    body = {"method": method, "args": value, "to": host, "timeout_s": timeout_s}
     # Without --timeout the node's timeout applies; this one only guards against a hung node.
-    response = post(_entry_node(node, to, method), "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
+    response = post(target, "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
     print_json(response["result"])
 
 
 @click.command()
-@node_option
+@mesh_options
 @json_option
-def leave(node: str | None, as_json: bool) -> None:
+def leave(node: MeshConnection, as_json: bool) -> None:
     """Retire a node from the mesh and stop it.
 
     The node gives up its vote and finishes its tasks. The command reports how many failures the remaining voters
     tolerate. For a restart or maintenance, send SIGTERM instead: a server then keeps its vote.
     """
-    from meshnode.core.host.node_registry import find, process_start
-
-    found = find(node)
+    found = node.own_node()
     started = found.pid and process_start(found.pid)
     settings = get(found, "/config")["values"]
     limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
@@ -76,23 +78,19 @@ def leave(node: str | None, as_json: bool) -> None:
         print_status(f"{leaving['leaving']} has left")
 
 
-def _entry_node(node: str | None, to: str | None, method: str) -> LocalNode:
-    """Choose the node to contact. Any local node can forward a call to another node or an ecosystem."""
-    from meshnode.core.host.node_registry import find, find_any, running
-
-    if to is not None:
-        return find_any(node)
-    if node is not None or len(running()) < 2:
-        return find(node)
-    one = find_any(node)
+def _route(node: MeshConnection, host: str | None, method: str) -> tuple[LocalNode, str | None]:
+    """Choose the node to contact and the one to call. Any of several local nodes can call an ecosystem."""
+    if host is not None or node.is_explicit or len(running()) < 2:
+        return node.route_to(host)
+    one = node.any_node()
     try:
         ecosystems = {role["role"].partition(".")[0] for role in get(one, "/ecosystems")}
     except MeshError:  # release 0.1.0 has no ecosystems
-        return find(node)
+        return node.route_to(None)
     if method in ecosystems:
-        return one
+        return one, None
     try:
-        return find(node)
+        return node.route_to(None)
     except MeshError as error:
         known = ", ".join(sorted(ecosystems)) or "none"
         raise MeshError(

@@ -11,19 +11,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option, pairs_of
+from meshnode.cli.common.options import json_option, pairs_of
 from meshnode.cli.common.output import print_json, print_status, print_table
-from meshnode.cli.connection.http_client import NodeTarget, get, post
-from meshnode.cli.connection.temporary_node import resolve_node_path, seed_options
+from meshnode.cli.connection.flags import host_option, mesh_options
+from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.join_settings import resolve_node_path
+from meshnode.core.host.node_registry import running
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import AppError, MeshError
 
 if TYPE_CHECKING:
     from meshnode.core.config.secrets import ConfiguredSecrets
     from meshnode.workers.deploy.bundle import File
 
-_to = click.option(
-    "--to", metavar="HOST", multiple=True, help="Only this host; repeat for more. [all that accept apps]"
-)
+_on = host_option("Only this host; repeat for more. [all that accept apps]", "--to", multiple=True)
 _tag = click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only hosts with this tag; repeat for more.")
 
 
@@ -37,20 +39,19 @@ def app() -> None:
 
 @app.command()
 @click.argument("folder", type=click.Path(path_type=Path), default=".")
-@_to
+@_on
 @_tag
 @click.option("--dry-run", is_flag=True, help="Only list the files that would be sent or excluded.")
 @click.option("--skip-build", is_flag=True, help="Switch without building the programs first.")
-@seed_options
-@node_option
+@mesh_options
 @json_option
 def push(
     folder: Path,
-    to: tuple[str, ...],
+    hosts: tuple[str, ...],
     tags: tuple[str, ...],
     dry_run: bool,
     skip_build: bool,
-    node: NodeTarget,
+    node: MeshConnection,
     as_json: bool,
 ) -> None:
     """Send FOLDER [.] to hosts, which build it and then switch.
@@ -75,31 +76,29 @@ def push(
     sent = [
         {"path": one.path, "data": b64encode(one.data or b"").decode(), "executable": one.executable} for one in files
     ]
-    body: dict[str, Any] = {"files": sent, "to": to, "tags": pairs_of(tags, "--tag", "gpu=yes")}
+    body: dict[str, Any] = {"files": sent, "to": hosts, "tags": pairs_of(tags, "--tag", "gpu=yes")}
     if skip_build:  # older nodes reject the field
         body["skip_build"] = True
     _print_results(post(node, "/app/push", body, timeout_s=2 * TIMEOUT_S), as_json)
 
 
 @app.command()
-@_to
+@_on
 @_tag
-@seed_options
-@node_option
+@mesh_options
 @json_option
-def rollback(to: tuple[str, ...], tags: tuple[str, ...], node: NodeTarget, as_json: bool) -> None:
+def rollback(hosts: tuple[str, ...], tags: tuple[str, ...], node: MeshConnection, as_json: bool) -> None:
     """Roll hosts back to the previous app version."""
     from meshnode.workers.deploy.reload import TIMEOUT_S
 
-    body = {"to": to, "tags": pairs_of(tags, "--tag", "gpu=yes")}
+    body = {"to": hosts, "tags": pairs_of(tags, "--tag", "gpu=yes")}
     _print_results(post(node, "/app/rollback", body, timeout_s=2 * TIMEOUT_S), as_json)
 
 
 @app.command("list")
-@seed_options
-@node_option
+@mesh_options
 @json_option
-def list_hosts(node: NodeTarget, as_json: bool) -> None:
+def list_hosts(node: MeshConnection, as_json: bool) -> None:
     """List the hosts that accept apps, and their versions."""
     found = get(node, "/app")
     if as_json:
@@ -117,16 +116,18 @@ def describe_shipment(files: Sequence[File], excluded: list[str]) -> str:
     return f"{count}; not sent: {_abbreviate(excluded)}" if excluded else count
 
 
-def local_secrets(node: NodeTarget, *, dry_run: bool) -> ConfiguredSecrets:
-    """Collect the secrets of this host's configuration and running nodes. The sending node must respond."""
+def local_secrets(node: MeshConnection, *, dry_run: bool) -> ConfiguredSecrets:
+    """Collect the secrets of this host's configuration, saved mesh and running nodes. The sending node must respond."""
     from meshnode.core.config.secrets import ConfiguredSecrets
     from meshnode.core.config.sources import find_file
-    from meshnode.core.host.node_registry import LocalNode, find_any, running
 
     secrets = ConfiguredSecrets()
     for file in filter(None, (find_file(None), os.environ.get("MESHNODE_MODELS_FILE"))):
         secrets.add_toml(Path(str(file)))
-    senders = set() if dry_run else {node if isinstance(node, LocalNode) else find_any(node)}
+    saved = load_saved_mesh()
+    for key_file in filter(None, (node.key_file, saved and saved.key_file)):
+        secrets.add_file(key_file)
+    senders = set() if dry_run else {node.any_node()}
     for one in {*senders, *running()}:
         secrets.values.update(filter(None, (one.token, one.model_key)))
         try:
@@ -156,7 +157,7 @@ def _print_results(response: dict[str, Any], as_json: bool) -> None:
             summary = f"{', '.join(names)} still runs version {version or '(unknown)'}, from its local files"
             print_status(f"{summary}; run `meshnode reload` there to reload them")
     if refused := [f"{one['host']}: {one['error']}" for one in hosts if "error" in one]:
-        if switched := [f"--to {one['host']}" for one in hosts if "error" not in one]:
+        if switched := [f"--on {one['host']}" for one in hosts if "error" not in one]:
             refused.append(f"to undo the change on the other hosts, run `meshnode app rollback {' '.join(switched)}`")
         raise AppError("; ".join(refused))
 

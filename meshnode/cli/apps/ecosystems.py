@@ -8,9 +8,11 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
@@ -30,9 +32,9 @@ class _EcosystemGroup(click.Group):
 
         @click.command(cmd_name)
         @watch_option
-        @node_option
+        @mesh_options
         @json_option
-        def show(watch: bool, node: str | None, as_json: bool) -> None:
+        def show(watch: bool, node: MeshConnection, as_json: bool) -> None:
             _show(cmd_name, node, watch=watch, as_json=as_json)
 
         return super().get_command(ctx, cmd_name) or show
@@ -40,10 +42,10 @@ class _EcosystemGroup(click.Group):
 
 @click.group(cls=_EcosystemGroup, invoke_without_command=True, subcommand_metavar="[NAME | COMMAND] [ARGS]...")
 @watch_option
-@node_option
+@mesh_options
 @json_option
 @click.pass_context
-def ecosystems(ctx: click.Context, watch: bool, node: str | None, as_json: bool) -> None:
+def ecosystems(ctx: click.Context, watch: bool, node: MeshConnection, as_json: bool) -> None:
     """Show the status of ecosystem roles.
 
     Prints one row per role and node, with state, calls, latency and cost. NAME selects one ecosystem.
@@ -54,15 +56,15 @@ def ecosystems(ctx: click.Context, watch: bool, node: str | None, as_json: bool)
 
 @ecosystems.command()
 @click.argument("role", metavar="NAME[.ROLE]")
-@click.option("--on", "where", metavar="NODE", help="Restart on this node only [all nodes].")
-@node_option
+@host_option("Restart on this node only [all nodes].")
+@mesh_options
 @json_option
-def restart(role: str, where: str | None, node: str | None, as_json: bool) -> None:
+def restart(role: str, host: str | None, node: MeshConnection, as_json: bool) -> None:
     """Restart a role or a whole ecosystem.
 
     Calls in flight are retried, so none is lost.
     """
-    done = post(node, "/ecosystems/restart", {"role": role, "node": where})
+    done = post(node, "/ecosystems/restart", {"role": role, "node": host})
     if as_json:
         print_json(done)
     else:
@@ -70,7 +72,7 @@ def restart(role: str, where: str | None, node: str | None, as_json: bool) -> No
             print_status(f"{name} is restarting {', '.join(roles)}")
 
 
-def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> None:
+def _show(name: str | None, node: MeshConnection, *, watch: bool, as_json: bool) -> None:
     snapshots = _snapshots(node, name, watch=watch)
     if as_json:
         for roles in snapshots:
@@ -81,7 +83,7 @@ def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> 
         _print(next(snapshots))
 
 
-def _snapshots(node: str | None, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
+def _snapshots(node: MeshConnection, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
     while True:
         found = get(node, "/ecosystems")
         roles = [one for one in found if name is None or f"{one['role']}.".startswith(f"{name}.")]

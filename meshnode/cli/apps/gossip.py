@@ -7,17 +7,19 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import DashValueCommand, json_option, node_option
+from meshnode.cli.common.options import DashValueCommand, json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 
 
 @click.command(cls=DashValueCommand)
 @click.argument("name")
 @click.argument("payload", required=False)
-@node_option
+@mesh_options
 @json_option
-def event(name: str, payload: str | None, node: str | None, as_json: bool) -> None:
+def event(name: str, payload: str | None, node: MeshConnection, as_json: bool) -> None:
     """Broadcast an event to every node.
 
     Nodes handle it with @app.on_event(NAME). PAYLOAD is JSON or a plain string, up to 512 bytes.
@@ -40,9 +42,9 @@ def event(name: str, payload: str | None, node: str | None, as_json: bool) -> No
     default=5.0,
     help="The maximum seconds to wait for all nodes to respond [5].",
 )
-@node_option
+@mesh_options
 @json_option
-def query(name: str, payload: str | None, timeout_s: float, node: str | None, as_json: bool) -> None:
+def query(name: str, payload: str | None, timeout_s: float, node: MeshConnection, as_json: bool) -> None:
     """Send a query to every node and print the responses.
 
     Nodes respond with @app.on_query(NAME). Exit 1 if none does. PAYLOAD is JSON or a plain string, up to 512 bytes. A

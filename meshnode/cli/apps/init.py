@@ -36,7 +36,7 @@ README = """\
     meshnode eval sums dev.jsonl --metric exact        # the score is 80: app.py can't subtract
     meshnode reload --all                              # after you add subtraction; then evaluate again
     meshnode start --port 0 --name second --seed 127.0.0.1:7700 --app app:app --mesh-key mesh.key    # a second node
-    meshnode page                                      # print the dashboard URL
+    meshnode dashboard                                 # print the dashboard URL
 """
 
 

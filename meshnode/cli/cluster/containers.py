@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import http.client
 import io
 import json
 import re
@@ -22,6 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from meshnode.core.host.node_client import request
+from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError
 
 LABEL = "meshnode.cluster"
@@ -177,14 +178,11 @@ def _wait_ready(project: DockerProject, name: str) -> None:
 
 
 def _is_ready(address: str) -> bool:
-    connection = http.client.HTTPConnection(address, timeout=2)
     try:
-        connection.request("GET", "/readyz")
-        return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
+        with request(LocalNode(address), "GET", "/readyz", timeout_s=2) as response:
+            return response.status == 200
+    except MeshError:
         return False
-    finally:
-        connection.close()
 
 
 def _open_network(project: DockerProject) -> None:

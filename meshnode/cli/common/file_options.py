@@ -24,10 +24,8 @@ class _ExpandedPath(click.Path):
 FILE = _ExpandedPath(path_type=Path)
 
 
-def config_files(config: Config | None) -> list[Path | None]:
+def config_files(config: Config) -> list[Path | None]:
     """Return the configuration file and the files that its settings refer to."""
-    if config is None:
-        return []
     from meshnode.core.config.sources import find_file
 
     return [find_file(None), *(value for _, value in config if isinstance(value, Path))]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Callable, Iterable
@@ -32,29 +31,6 @@ def _check_budget(_context: click.Context, _parameter: click.Parameter, budget: 
     if budget is not None and not 0 < budget < float("inf"):  # NaN and infinity would encode as null, meaning no limit
         raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
     return budget
-
-
-def node_option(command: C) -> C:
-    """Add `--node`, and `--tls-ca`, which the HTTP client reads from the environment."""
-    command = click.option(
-        "--tls-ca",
-        metavar="FILE",
-        expose_value=False,
-        callback=_export_ca_file,
-        help="The CA certificate for --node https://… [the system's].",
-    )(command)
-    return click.option(
-        "--node",
-        metavar="NAME|HOST:HTTPPORT|URL",
-        help="The node to contact. Needed only for a remote node, or to choose among local ones.",
-    )(command)
-
-
-def _export_ca_file(_context: click.Context, _parameter: click.Parameter, file: str | None) -> None:
-    if file is not None:
-        from meshnode.core.host.node_registry import CA_VARIABLE
-
-        os.environ[CA_VARIABLE] = file
 
 
 class DashValueCommand(click.Command):

@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_table
+from meshnode.cli.connection.flags import tls_ca_option
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.doctor.findings import DoctorCheck
 from meshnode.cli.doctor.routes import check_absent, check_routes
+from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
 from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
@@ -49,7 +51,8 @@ CHANNELS = ("inference", "coordination", "telemetry", "real_time")
     envvar="MESHNODE_KEY_FILE",
     help="The mesh's key, if it has one.",
 )
-@node_option
+@click.option("--node", metavar="NAME|HOST:HTTPPORT|URL", help="Check this node [all on this machine].")
+@tls_ca_option
 @json_option
 def doctor(
     addresses: tuple[str, ...], seeds: tuple[str, ...], key_file: Path | None, node: str | None, as_json: bool
@@ -125,7 +128,7 @@ def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[Do
         yield DoctorCheck("node", False, str(error), "choose another with --node")
         return
     if not nodes:
-        yield DoctorCheck("local node", True, "none is running here")
+        yield from _check_without_node(key_file)
     health = dict(zip(nodes, _map_concurrently(_health, nodes), strict=True))
     silent = [node for node in nodes if isinstance(health[node], str)]
     yield from (_unresponsive_check(node, str(health[node])) for node in silent)
@@ -159,6 +162,17 @@ def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[Do
     yield from check_models(nodes)
 
 
+def _check_without_node(key_file: Path | None) -> Iterator[DoctorCheck]:
+    """Probe the saved mesh as this machine's node would when it starts. One reachable member is enough."""
+    if (saved := settings_for_saved_mesh()) is None:
+        yield DoctorCheck("local node", True, "none is running here")
+        return
+    yield DoctorCheck("local node", True, "it is stopped; `meshnode up` starts it")
+    probes = _map_concurrently(lambda seed: list(_check_address(seed, key_file or saved["key_file"])), saved["seeds"])
+    passed = [checks for checks in probes if all(check.ok for check in checks)]
+    yield from chain.from_iterable(passed or probes)
+
+
 def _health(node: LocalNode) -> dict[str, Any] | str:
     """Return a node's health report, or an error message."""
     try:
@@ -176,10 +190,8 @@ def _unresponsive_check(node: LocalNode, why: str) -> DoctorCheck:
 
 
 def _local_key_file(address: str) -> Path | None:
-    """Return the key file for the mesh at this address, if one of its members runs locally."""
-    from meshnode.cli.connection.temporary_node import settings_of_mesh
-
-    used = settings_of_mesh([address]).get("key_file")
+    """Return the key file for the mesh at this address, if it is the saved mesh or has a local member."""
+    used = settings_for_seeds([address]).get("key_file")
     return Path(used) if used is not None and os.access(used, os.R_OK) else None
 
 

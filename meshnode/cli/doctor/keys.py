@@ -8,6 +8,7 @@ from pathlib import Path
 
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.doctor.findings import DoctorCheck
+from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import ConfigError, MeshError
 
@@ -39,7 +40,6 @@ class NodeKeys:
 
 def keys_of(node: LocalNode) -> NodeKeys:
     """Fetch a node's active keys and read its key file."""
-    from meshnode.cli.connection.temporary_node import resolve_node_path
 
     try:
         accepted = get(node, "/security").get("keys", [])

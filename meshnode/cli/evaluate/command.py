@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from itertools import product
 from math import fsum
 from operator import itemgetter
@@ -16,7 +16,7 @@ import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, metrics_option
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import budget_option, json_option, node_option
+from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import (
     failure_pairs,
     print_json,
@@ -27,10 +27,11 @@ from meshnode.cli.common.output import (
     print_table,
     reserve_stdout,
 )
-from meshnode.cli.connection.temporary_node import temporary_node_options
-from meshnode.cli.evaluate.variants import check_models, print_variants, variants_of
+from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags, mesh_options
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.evaluate.variants import print_variants, variants_of
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.cli.evaluate.rows import EvalRowWriter
@@ -39,8 +40,6 @@ if TYPE_CHECKING:
 SECONDS = click.FloatRange(0.001, 86_400)
 EXIT_FAILED = 1
 EXIT_UNDER = 3
-
-BUDGET_CHECK_S = 40.0  # a node builds the program for the check
 
 
 @click.command("eval")
@@ -109,8 +108,8 @@ BUDGET_CHECK_S = 40.0  # a node builds the program for the check
     help="Evaluate N times and show how much the score varies.",
 )
 @detach_options
-@temporary_node_options("evaluate")
-@node_option
+@app_options(APP_HELP.format("Evaluate"))
+@mesh_options
 @json_option
 def evaluate(
     program: str,
@@ -131,10 +130,7 @@ def evaluate(
     detach: bool,
     name: str | None,
     notify: str | None,
-    app: str | None,
-    seed: tuple[str, ...],
-    key_file: Path | None,
-    node: str | None,
+    node: MeshConnection,
     as_json: bool,
     **flags: Any,
 ) -> None:
@@ -143,14 +139,12 @@ def evaluate(
     DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV, Excel or Parquet; - is standard input.
     """
     from meshnode.cli.common.dataset_options import precheck_files
-    from meshnode.cli.common.file_options import config_files
     from meshnode.cli.common.output_files import check_outputs
-    from meshnode.cli.connection.temporary_node import gossip_of, temporary_node_config
-    from meshnode.cli.evaluate.execution import run_evaluation
-    from meshnode.cli.evaluate.race import run_race
+    from meshnode.cli.evaluate.execution import program_client
     from meshnode.cli.evaluate.rows import EvalRowWriter
     from meshnode.cli.runs.rows import print_warnings
 
+    check_app_flags(node)
     variants = variants_of(models, states, name)
     is_single = repeat == 1 and len(variants) == 1
     if race and (len(variants) < 2 or repeat > 1 or detach):
@@ -159,8 +153,6 @@ def evaluate(
     given = request_options(
         metrics[0] if len(metrics) == 1 else list(metrics),
         None,
-        node=node,
-        in_process=bool(app or seed),
         budget=budget,
         resume=resume,
         cache=is_single if cache is None else cache,
@@ -174,30 +166,26 @@ def evaluate(
         raise click.BadParameter(what, param_hint="--repeat" if repeat > 1 else "a repeated --model or --state")
     if found.total is not None:
         given["total"] = found.total
-    config = temporary_node_config(app, seed, key_file) if app or seed else None
-    check_outputs({"--out": out, "--junit": junit}, [*found.paths, *states, key_file, *config_files(config)])
-    if len(models) > 1 and config is None:
-        check_models(models, node)
-    if budget is not None and config is None and not models:
-        warn_of_budget_gaps(program, node)
+    client = program_client(node, detach=detach)
+    check_outputs({"--out": out, "--junit": junit}, [*found.paths, *states, *client.input_files()])
+    if len(models) > 1:
+        client.check_models(models)
+    if budget is not None and not models:
+        client.warn_of_budget_gaps(program)
     reserve_stdout()
     if detach:
         submissions = [given | variant for variant in variants.values()]
         with found.in_use():
             submit_detached(
-                program, found.examples, submissions, notify=notify, node=node, config=config, as_json=as_json
+                program, found.examples, submissions, notify=notify, node=node, client=client, as_json=as_json
             )
         return
     if race:
+        from meshnode.cli.evaluate.in_process import InProcessProgramClient
+
+        racer = client if isinstance(client, InProcessProgramClient) else InProcessProgramClient.for_flags(node)
         with found.in_use():
-            raced = run_race(
-                program,
-                found.examples,
-                variants,
-                given,
-                config or temporary_node_config(None, (gossip_of(node),), key_file),
-                keep,
-            )
+            raced = racer.race(program, found.examples, variants, given, keep=keep)
         print_variants(raced, as_json=as_json)
         for label, result in raced:
             print_warnings(result, f"{label}: ")
@@ -208,10 +196,7 @@ def evaluate(
     with found.in_use(), ExitStack() as finally_print:
         for (label, variant), number in product(variants.items(), range(repeat)):
             with EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and is_single) as rows:
-                options = given | variant
-                result = run_evaluation(
-                    program, found.examples, options, rows.take, node=node, config=config, keep=keep
-                )
+                result = client.evaluate(program, found.examples, given | variant, rows.take, keep=keep)
                 labelled.append((label, result))
                 if not is_single and (error := next((row.error for row in rows.worst() if row.error), None)):
                     example = f"{error.type}: {shorten(error.message, 200)}"
@@ -252,8 +237,6 @@ def request_options(
     metric: str | list[str],
     state: Path | None,
     *,
-    node: str | None,
-    in_process: bool,
     distributed: str,
     budget: float | None,
     resume: str | None,
@@ -267,8 +250,6 @@ def request_options(
     from meshnode.evaluation.request import EvaluationRequest
 
     mode = _distributed(distributed)
-    if node is not None and in_process:
-        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     if flags["retry_failed"] and resume is None:
         raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
     # Nodes of earlier releases reject unknown options, so defaults are left out, and `budget_usd` is sent as its alias.
@@ -280,15 +261,6 @@ def request_options(
     if state is not None:
         given["state"] = read_object(state, "--state", InvalidInput)
     return given
-
-
-def warn_of_budget_gaps(program: str, node: str | None) -> None:
-    """Print which of a program's requests a budget cannot limit. The run reports any problem with the node."""
-    from meshnode.cli.connection.http_client import post, program_path
-
-    with suppress(MeshError):
-        for warning in post(node, f"{program_path(program)}/check-budget", timeout_s=BUDGET_CHECK_S)["warnings"]:
-            print_status(f"warning: {warning}")
 
 
 def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool) -> None:

@@ -1,124 +1,138 @@
-"""Runs `meshnode eval` on a running node or in this process, streaming the rows."""
+"""Runs programs for `eval`, `run` and `optimize --detach`: the interface, and its implementation over HTTP."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Protocol
 
 from meshnode.cli.common.output import print_status
-from meshnode.cli.connection.http_client import NodeTarget, post_lines
-from meshnode.core.text.money import dollars
+from meshnode.cli.connection.http_client import UPLOAD_S, get, post, post_lines, program_path
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.evaluate.progress import progress_bar
+from meshnode.cli.runs.resume_hint import with_resume_hint
+from meshnode.core.text.json_text import to_json
 from meshnode.errors import MeshError
 from meshnode.recovery import Reason
 
-if TYPE_CHECKING:
-    from meshnode.core.config.node import Config
-    from meshnode.evaluation.results import Progress
-
 CHUNK_BYTES = 64 * 1024
+BUDGET_CHECK_S = 40.0  # a node builds the program for the check
+CALL_WAIT_S = 3600.0  # the node enforces the program's timeout; this one only guards against a hung node
 
-Show = Callable[[dict[str, Any]], None]
+OnRow = Callable[[dict[str, Any]], None]
 Examples = Iterable[Mapping[str, Any]]
 
 
-def run_evaluation(
-    program: str,
-    examples: Examples,
-    options: dict[str, Any],
-    on_row: Show,
-    *,
-    node: NodeTarget,
-    config: Config | None,
-    keep: bool | None,
-) -> dict[str, Any]:
-    """Evaluate on a temporary node if there is a `config`, or else on a running one. Return the summary."""
-    if config is not None:
-        return _evaluate_in_process(program, examples, options, config, keep, on_row)
-    return _evaluate_on_node(program, examples, options, node, keep, on_row)
+class ProgramClient(Protocol):
+    """Runs a mesh's programs. All `options` are those of POST /evaluate or POST /detached-runs."""
+
+    def input_files(self) -> Sequence[Path | None]:
+        """Return the files that this client reads, which no output may replace."""
+
+    def check_models(self, models: Sequence[str]) -> None:
+        """Reject a misspelled model name up front, before money is spent on the other models."""
+
+    def warn_of_budget_gaps(self, program: str) -> None:
+        """Print which of a program's requests a budget cannot limit. The run reports any problem with the node."""
+
+    def evaluate(
+        self, program: str, examples: Examples, options: dict[str, Any], on_row: OnRow, *, keep: bool | None
+    ) -> dict[str, Any]:
+        """Stream the examples and rows, and return the summary. Its "page" is the run's dashboard URL, if any."""
+
+    def call(self, program: str, inputs: dict[str, Any], state: Any, timeout_s: float | None) -> Any:
+        """Run a program once and return the response."""
+
+    def submit(self, program: str, examples: Examples, options: dict[str, Any]) -> dict[str, Any]:
+        """Submit a detached run and return its status."""
 
 
-def _evaluate_on_node(
-    program: str, examples: Examples, options: dict[str, Any], node: NodeTarget, keep: bool | None, on_row: Show
-) -> dict[str, Any]:
-    """Evaluate on a running node, streaming the examples. For a stored run, "page" is its dashboard URL."""
-    from meshnode.cli.runs.resume_hint import with_resume_hint
-    from meshnode.core.host.node_registry import LocalNode, find_any
+def program_client(node: MeshConnection, *, detach: bool = False) -> ProgramClient:
+    """Return the client for a command's flags. Raises MeshError, or BadParameter if they conflict."""
+    if not node.is_in_process:
+        return HttpProgramClient(node)
+    from meshnode.cli.evaluate.in_process import InProcessProgramClient
 
-    try:
-        target = node if isinstance(node, LocalNode) else find_any(node)
-    except MeshError as error:
-        if error.reason == Reason.NO_LOCAL_NODE:
-            raise MeshError(f"{error}, or evaluate in this process with --app MODULE:ATTR") from None
-        raise
-    if keep:
-        options = {**options, "keep": True}
-    prefer = "rows=streamed, keep=no" if keep is False else "rows=streamed"
-    chunks = request_chunks({"program": program, **options}, examples)
-    run: str | None = None
-    with with_resume_hint(lambda: run), progress_bar(program) as show:
-        for line in post_lines(target, "/evaluate", chunks, prefer=prefer):
-            if "row" in line:
-                on_row(line["row"])
-            elif "result" in line:
-                result: dict[str, Any] = line["result"]
-                for row in result.pop("results", ()):  # release 0.1.0 sends all rows at the end
-                    on_row(row)
-                return result | ({"page": f"{target.url}/runs/{result['run']}"} if "run" in result else {})
-            elif line["progress"] is not None:
-                run = line["progress"].get("run")
-                show(line["progress"])
-    raise AssertionError("the response stream must end with a result or an error")
+    return InProcessProgramClient.for_detached_runs(node) if detach else InProcessProgramClient.for_flags(node)
 
 
-def _evaluate_in_process(
-    program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, on_row: Show
-) -> dict[str, Any]:
-    """Evaluate on a temporary node, which joins the mesh as a client if there are seeds."""
-    import msgspec
+class HttpProgramClient(ProgramClient):
+    """Runs programs through the HTTP API of a node."""
 
-    from meshnode.cli.connection.temporary_node import run_temporary_node
-    from meshnode.cli.runs.resume_hint import with_resume_hint
-    from meshnode.core.logs import configure_logs
-    from meshnode.core.runtime.event_loop import run
-    from meshnode.core.text.json_text import to_json
-    from meshnode.evaluation.results import row_with_its_run
-    from meshnode.runs.store import default_url
+    def __init__(self, node: MeshConnection) -> None:
+        self._node = node
 
-    options = {**options, "keep": keep is not False}
-    if keep:
-        options["runs"] = default_url()
-    if "state" in options:
-        options["state"] = to_json(options["state"])
-    configure_logs(config.log_level)
-    run_id: str | None = None
+    def input_files(self) -> Sequence[Path | None]:
+        """Return the key file, if one is given."""
+        return [self._node.key_file]
 
-    def note(progress: Progress) -> None:
-        nonlocal run_id
-        run_id = progress.run
-        show(msgspec.to_builtins(progress))
+    def check_models(self, models: Sequence[str]) -> None:
+        """Compare the names with the node's list."""
+        from meshnode.core.config.vendors import may_be_offered
+        from meshnode.evaluation.pinning import unknown_model
 
-    async def work() -> Any:
-        async with run_temporary_node(config) as node:
-            return await node.evaluate(
-                program,
-                examples,
-                on_progress=note,
-                on_row=lambda row: on_row(row_with_its_run(row)),
-                keep_results=False,
-                **options,
-            )
+        names = {one["model"] for one in get(self._node, "/models")}
+        for model in models:
+            if names and not may_be_offered(model, names):
+                raise unknown_model(model, names)
 
-    with with_resume_hint(lambda: run_id), progress_bar(program) as show:
-        result: dict[str, Any] = run(work()).summary()
-    return result
+    def warn_of_budget_gaps(self, program: str) -> None:
+        """Print the node's warnings."""
+        with suppress(MeshError):
+            checked = post(self._node, f"{program_path(program)}/check-budget", timeout_s=BUDGET_CHECK_S)
+            for warning in checked["warnings"]:
+                print_status(f"warning: {warning}")
+
+    def evaluate(
+        self, program: str, examples: Examples, options: dict[str, Any], on_row: OnRow, *, keep: bool | None
+    ) -> dict[str, Any]:
+        """Send POST /evaluate."""
+        try:
+            target = self._node.any_node()
+        except MeshError as error:
+            if error.reason == Reason.NO_LOCAL_NODE:
+                raise MeshError(f"{error}, or evaluate in this process with --app MODULE:ATTR") from None
+            raise
+        if keep:
+            options = {**options, "keep": True}
+        prefer = "rows=streamed, keep=no" if keep is False else "rows=streamed"
+        chunks = request_chunks({"program": program, **options}, examples)
+        run: str | None = None
+        with with_resume_hint(lambda: run), progress_bar(program) as show:
+            for line in post_lines(target, "/evaluate", chunks, prefer=prefer):
+                if "row" in line:
+                    on_row(line["row"])
+                elif "result" in line:
+                    result: dict[str, Any] = line["result"]
+                    for row in result.pop("results", ()):  # release 0.1.0 sends all rows at the end
+                        on_row(row)
+                    return result | ({"page": f"{target.url}/runs/{result['run']}"} if "run" in result else {})
+                elif line["progress"] is not None:
+                    run = line["progress"].get("run")
+                    show(line["progress"])
+        raise AssertionError("the response stream must end with a result or an error")
+
+    def call(self, program: str, inputs: dict[str, Any], state: Any, timeout_s: float | None) -> Any:
+        """Send POST /programs/NAME, or its preview for a state."""
+        path, body = (program_path(program), inputs)
+        if state is not None:
+            path, body = f"{path}/preview", {"inputs": inputs, "state": state}
+        query = "" if timeout_s is None else f"?timeout_s={timeout_s}"
+        response = post(self._node, path + query, body, timeout_s=CALL_WAIT_S + (timeout_s or 0.0))
+        for warning in response.pop("warnings", ()):
+            print_status(f"warning: {warning}")
+        return response
+
+    def submit(self, program: str, examples: Examples, options: dict[str, Any]) -> dict[str, Any]:
+        """Send POST /detached-runs."""
+        chunks = request_chunks({"program": program, **options}, examples)
+        [status] = post_lines(self._node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
+        return status
 
 
 def request_chunks(options: dict[str, Any], examples: Examples) -> Iterator[bytes]:
     """Yield a request body of JSON lines: the options, then the examples."""
-    from meshnode.core.text.json_text import to_json
-
     chunk = bytearray(to_json(options) + b"\n")
     yield bytes(chunk)
     chunk.clear()
@@ -129,53 +143,3 @@ def request_chunks(options: dict[str, Any], examples: Examples) -> Iterator[byte
             chunk.clear()
     if chunk:
         yield bytes(chunk)
-
-
-def progress_bar(program: str) -> AbstractContextManager[Show]:
-    """Show progress on a terminal, and only the reasons for waiting elsewhere."""
-    return _rich_bar(program) if sys.stderr.isatty() else _no_bar()
-
-
-@contextmanager
-def _no_bar() -> Iterator[Show]:
-    last_reason: str | None = None
-
-    def show(progress: dict[str, Any]) -> None:
-        nonlocal last_reason
-        waiting = progress.get("waiting")
-        if waiting and waiting != last_reason:
-            print_status(waiting)
-        last_reason = waiting
-
-    yield show
-
-
-@contextmanager
-def _rich_bar(program: str) -> Iterator[Show]:
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
-    columns = (
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TextColumn("{task.fields[rate]}", markup=False),
-        TextColumn("{task.fields[score]}", markup=False),
-        TimeRemainingColumn(),
-    )
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(program, total=None, rate="", score="")
-
-        def show(progress: dict[str, Any]) -> None:
-            failed = f", {progress['failed']} failed" if progress["failed"] else ""
-            score = f"score {progress['score']:.2f}" if progress.get("scored", True) else "running"
-            spent = f", {dollars(usd)}" if (usd := (progress.get("spent") or {}).get("usd")) else ""
-            bar.update(
-                task,
-                completed=progress["done"],
-                total=progress["total"],
-                rate=f"{progress['rate']:.1f}/s",
-                score=progress.get("waiting") or score + failed + spent,
-            )
-
-        yield show

@@ -11,12 +11,26 @@ import click
 
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
+from meshnode.cli.connection.flags import check_app_flags
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.command import EXIT_FAILED, evaluate, request_options
 from meshnode.cli.runs.detached import check_detach, submit_detached
 
 _EVAL_ONLY = ("program", "data", "metrics", "states", "models", "out", "junit", "fail_under", "repeat", "race")
 
-_FOR_ONE_INPUT = ("program", "inputs", "state", "task_timeout_s", "app", "seed", "key_file", "node", "as_json")
+_FOR_ONE_INPUT = (
+    "program",
+    "inputs",
+    "state",
+    "task_timeout_s",
+    "app",
+    "no_mesh",
+    "node",
+    "seeds",
+    "key_file",
+    "tls_ca",
+    "as_json",
+)
 
 
 @click.command()
@@ -37,10 +51,7 @@ def run(
     detach: bool,
     name: str | None,
     notify: str | None,
-    app: str | None,
-    seed: tuple[str, ...],
-    key_file: Path | None,
-    node: str | None,
+    node: MeshConnection,
     as_json: bool,
     **flags: Any,
 ) -> None:
@@ -50,11 +61,9 @@ def run(
     the network made any row fail. With --input, it prints the prediction and the program's version as JSON.
     """
     from meshnode.cli.common.dataset_options import precheck_files
-    from meshnode.cli.common.file_options import config_files
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
-    from meshnode.cli.connection.temporary_node import temporary_node_config
-    from meshnode.cli.evaluate.execution import run_evaluation
+    from meshnode.cli.evaluate.execution import program_client
     from meshnode.cli.evaluate.rows import parse_row
     from meshnode.cli.evaluate.run_once import run_once
     from meshnode.core.serialization import pack, unpack
@@ -62,11 +71,11 @@ def run(
     from meshnode.evaluation.options import NO_METRIC
     from meshnode.evaluation.table_export import error_line
 
+    check_app_flags(node)
     if inputs is not None:
         _check_single_input()
-        options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), **flags)
-        config = temporary_node_config(app, seed, key_file) if app or seed else None
-        run_once(program, inputs, options, node=node, config=config)
+        options = request_options(NO_METRIC, state, **flags)
+        run_once(program, inputs, options, node)
         return
     if not data:
         raise click.UsageError("give a file of inputs, or one input with --input JSON")
@@ -75,15 +84,15 @@ def run(
         table_format(out)
     elif not detach:
         raise click.UsageError("specify where to write the rows, for example --out labelled.csv")
-    options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), name=name, **flags)
+    options = request_options(NO_METRIC, state, name=name, **flags)
     dataset = precheck_files(data, columns, NO_METRIC, flags["limit"])
     options["total"] = dataset.total
-    config = temporary_node_config(app, seed, key_file) if app or seed else None
-    check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])
+    client = program_client(node, detach=detach)
+    check_outputs({"--out": out}, [*dataset.paths, state, *client.input_files()])
     reserve_stdout()
     if detach or out is None:
         [run_id] = submit_detached(
-            program, dataset.examples, [options], notify=notify, node=node, config=config, as_json=as_json
+            program, dataset.examples, [options], notify=notify, node=node, client=client, as_json=as_json
         )
         print_status(f"once it is done, write the rows with `meshnode runs export {run_id} --out {out or 'FILE'}`")
         return
@@ -105,7 +114,7 @@ def run(
         table.add(row)
 
     with closing(TableOutput(out, scored=False)) as table:
-        result = run_evaluation(program, examples(), options, on_row, node=node, config=config, keep=keep)
+        result = client.evaluate(program, examples(), options, on_row, keep=keep)
         all_failed = result["failed"] == result["examples"]
         try:
             if all_failed and table.file.replaces_content:

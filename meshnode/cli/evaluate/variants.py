@@ -44,18 +44,6 @@ def variants_of(models: Sequence[str], states: Sequence[Path], name: str | None)
     return variants
 
 
-def check_models(models: Sequence[str], node: str | None) -> None:
-    """Reject a misspelled model name up front, before money is spent on the other models."""
-    from meshnode.cli.connection.http_client import get
-    from meshnode.core.config.vendors import may_be_offered
-    from meshnode.evaluation.pinning import unknown_model
-
-    names = {one["model"] for one in get(node, "/models")}
-    for model in models:
-        if names and not may_be_offered(model, names):
-            raise unknown_model(model, names)
-
-
 def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json: bool) -> None:
     """Print the labelled results side by side."""
     from meshnode.cli.runs.rows import format_interval

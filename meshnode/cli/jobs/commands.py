@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import budget_option, json_option, node_option, pairs_of, seconds_of
+from meshnode.cli.common.options import budget_option, json_option, pairs_of, seconds_of
 from meshnode.cli.common.output import print_status
-from meshnode.cli.connection.http_client import NodeTarget, post_lines
-from meshnode.cli.connection.temporary_node import client_options, connect_node, seed_options
+from meshnode.cli.connection.flags import mesh_options, no_mesh_option
+from meshnode.cli.connection.http_client import UPLOAD_S, post_lines
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.runs.control import attached_run
-from meshnode.cli.runs.detached import UPLOAD_S, connection_flags, notify_option, print_run_status
+from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -43,14 +44,14 @@ if TYPE_CHECKING:
 @notify_option
 @click.option("--folder", metavar="DIR", type=FILE, help="The folder to ship and run in. [.]")
 @click.option("--here", is_flag=True, help="Run the job in the foreground on this machine. No mesh is needed.")
+@no_mesh_option("--here")
 @click.option(
     "--out",
     metavar="DIR",
     type=FILE,
     help="Show the output, wait for the end and write the job's files here. [with --here: results/RUN]",
 )
-@node_option
-@client_options
+@mesh_options
 @json_option
 def submit(
     command: tuple[str, ...],
@@ -58,9 +59,7 @@ def submit(
     folder: Path | None,
     here: bool,
     out: Path | None,
-    node: str | None,
-    seed: tuple[str, ...],
-    key_file: Path | None,
+    node: MeshConnection,
     as_json: bool,
     **given: Any,
 ) -> None:
@@ -74,6 +73,8 @@ def submit(
     from meshnode.evaluation.run_writer import user_at_host
     from meshnode.jobs.request import package
 
+    if node.no_mesh and not here:
+        raise click.BadParameter("needs a job on this machine; add --here", param_hint="--no-mesh")
     timeout = given.pop("timeout")
     options = given | {
         "tags": pairs_of(given["tags"], "--tag", "gpu=yes"),
@@ -84,24 +85,21 @@ def submit(
         "by": user_at_host(),
     }
     known = local_secrets(node, dry_run=True)
-    if key_file is not None:
-        known.add_file(key_file)
     packed = package(command, folder, options, known)
     _report(packed)
     if here:
         from meshnode.cli.jobs.here import run_here
 
-        run_here(packed, node, seed, key_file, out, as_json=as_json)
+        run_here(packed, node, out, as_json=as_json)
         return
-    with connect_node(node, seed, key_file) as target:
-        status = _upload(packed, target)
-        if out is not None:
-            print_status(f"submitted job {status['run']}; Ctrl-C ends only the wait")
-            wait_for_job(status, target, out, as_json=as_json, shows_log=True)
-            return
+    status = _upload(packed, node)
+    if out is not None:
+        print_status(f"submitted job {status['run']}; Ctrl-C ends only the wait")
+        wait_for_job(status, node, out, as_json=as_json, shows_log=True)
+        return
     print_run_status(status, as_json=as_json)
     if not as_json:
-        run = shlex.join([status["run"], *connection_flags(node, seed, key_file)])
+        run = shlex.join([status["run"], *node.flags()])
         print_status(f"read its output with `meshnode logs --follow {run}`")
         print_status(f"get its files with `meshnode runs wait --out results {run}`")
 
@@ -109,9 +107,8 @@ def submit(
 @click.command()
 @click.argument("run")
 @click.option("--follow", "-f", is_flag=True, help="Keep printing until the job ends or pauses.")
-@node_option
-@seed_options
-def logs(run: str, follow: bool, node: NodeTarget) -> None:
+@mesh_options
+def logs(run: str, follow: bool, node: MeshConnection) -> None:
     """Print a job's output."""
     if (attached := attached_run(run, node)) is not None:
         print_local_log(attached)
@@ -143,7 +140,7 @@ def _report(packed: Package) -> None:
         print_status(f"warning: {misplaced[0]} comes after the script, so it goes to the script and not to meshnode")
 
 
-def _upload(packed: Package, node: NodeTarget) -> dict[str, Any]:
+def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:
     import msgspec
 
     from meshnode.workers.deploy.project import project_chunks

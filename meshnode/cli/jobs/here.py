@@ -15,46 +15,35 @@ import click
 import msgspec
 
 from meshnode.cli.common.output import print_status, result_stream
-from meshnode.cli.connection.temporary_node import run_temporary_node, temporary_node_config
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.jobs.output import finish_job, write_output
 from meshnode.core.config.vendors import VENDORS
-from meshnode.core.host.node_registry import find_any, running
-from meshnode.core.logs import configure_logs
-from meshnode.core.runtime.event_loop import run
 from meshnode.errors import MeshError
 from meshnode.evaluation.budget import spent_on
 from meshnode.jobs.api import download
 from meshnode.jobs.request import Package
+from meshnode.node import Node
 
 
-def run_here(
-    packed: Package, node: str | None, seeds: tuple[str, ...], key_file: Path | None, out: Path | None, *, as_json: bool
-) -> None:
-    """Run a job with the models of the given or local mesh, or without one, with the user's own provider keys."""
+def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json: bool) -> None:
+    """Run a job with the models of the given, local or saved mesh, or else with the user's own provider keys."""
     if packed.request.tags or packed.request.notify:
         raise click.BadParameter("--tag and --notify need a job in the mesh; leave them out", param_hint="--here")
-    if not seeds and (node is not None or running()):
-        if (gossip := find_any(node).gossip) is None:
-            raise click.BadParameter(
-                "cannot use a remote --node; give its gossip address as --seed", param_hint="--here"
-            )
-        seeds = (gossip,)
-    config = temporary_node_config(None, seeds, key_file)
+    config = node.optional_mesh_config(use_local_nodes=True)
     if not config.seeds:
         keys = {name: os.environ[name] for vendor in VENDORS.values() if (name := vendor.key_variable(os.environ))}
         packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
     stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
 
-    async def execute() -> tuple[dict[str, object], Path, dict[str, Path], MeshError | None]:
-        async with run_temporary_node(config) as temporary:
-            with _stop_on_ctrl_c(stop):
-                job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream), stop)
-                folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
-                result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
-                return result, folder, await download(job, folder), error
+    async def execute(temporary: Node) -> tuple[dict[str, object], Path, dict[str, Path], MeshError | None]:
+        with _stop_on_ctrl_c(stop):
+            job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream), stop)
+            folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
+            result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
+            return result, folder, await download(job, folder), error
 
-    configure_logs(config.log_level)
-    result, folder, saved, error = run(execute())
+    result, folder, saved, error = run_on_temporary_node(config, execute)
     outcome = {"status": "done", "reason": ""} if error is None else {"status": "failed", "reason": str(error)}
     if is_interrupted := error is not None and stop.is_set():
         outcome["status"] = "cancelled"

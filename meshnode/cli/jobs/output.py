@@ -13,7 +13,8 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table, result_stream
-from meshnode.cli.connection.http_client import NodeTarget, get, get_chunks
+from meshnode.cli.connection.http_client import get, get_chunks
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
@@ -34,7 +35,7 @@ def write_output(text: str, stream: TextIO) -> None:
     stream.flush()
 
 
-def follow_log(run: str, node: NodeTarget, *, follow: bool, stream: TextIO | None = None) -> None:
+def follow_log(run: str, node: MeshConnection, *, follow: bool, stream: TextIO | None = None) -> None:
     """Print a job's log. follow: continue while the job is active, and report why it waits."""
     piece, reasons = get(node, f"/jobs/{quote(run, safe='', errors='replace')}/log"), _WaitReasons(node)
     while True:
@@ -67,7 +68,7 @@ def print_local_log(run: str) -> None:
 
 
 def wait_for_job(
-    status: Mapping[str, Any], node: NodeTarget, out: Path | None, *, as_json: bool, shows_log: bool = False
+    status: Mapping[str, Any], node: MeshConnection, out: Path | None, *, as_json: bool, shows_log: bool = False
 ) -> None:
     """Wait until a job is inactive, save its files, print its result, and exit with its command's code."""
     import msgspec
@@ -146,7 +147,7 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
 class _WaitReasons:
     """Prints each new reason for which a job waits."""
 
-    def __init__(self, node: NodeTarget) -> None:
+    def __init__(self, node: MeshConnection) -> None:
         self._node = node
         self._last = ""
         self._checked_at = time.monotonic()
@@ -164,7 +165,7 @@ class _WaitReasons:
         self._last = status["reason"]
 
 
-def _get_with_retries(node: NodeTarget, path: str) -> Any:
+def _get_with_retries(node: MeshConnection, path: str) -> Any:
     """Send a GET, and repeat it while the node or the job's copies are briefly unavailable."""
     began_at = time.monotonic()
     while True:

@@ -7,9 +7,11 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option, unix_time_of
+from meshnode.cli.common.options import json_option, unix_time_of
 from meshnode.cli.common.output import print_json, print_status, print_table, print_text
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 
 
 @click.group()
@@ -25,7 +27,7 @@ def key() -> None:
     "--program", "programs", metavar="NAME", multiple=True, help="Allow only this program, and any --model; repeatable."
 )
 @click.option("--read", is_flag=True, help="Also allow reading the dashboard, metrics, runs and variables.")
-@node_option
+@mesh_options
 @json_option
 def add(
     *,
@@ -33,7 +35,7 @@ def add(
     expires: str | None,
     models: tuple[str, ...],
     read: bool,
-    node: str | None,
+    node: MeshConnection,
     as_json: bool,
     programs: tuple[str, ...] = (),
 ) -> None:
@@ -46,7 +48,7 @@ def add(
     body = {"name": name, "expires_in_s": expires_in_s, "models": allowed, "read": read}
     if programs:  # nodes of earlier releases reject the field
         body["programs"] = [program.strip() for given in programs for program in given.split(",")]
-    created = post(_chosen(node), "/models/keys", body)
+    created = post(node, "/models/keys", body)
     if warning := created.pop("warning", None):
         print_status(f"warning: {warning}")
     if as_json:
@@ -58,11 +60,11 @@ def add(
 
 @key.command("list")
 @click.argument("name", required=False)
-@node_option
+@mesh_options
 @json_option
-def list_keys(name: str | None, node: str | None, as_json: bool) -> None:
+def list_keys(name: str | None, node: MeshConnection, as_json: bool) -> None:
     """List the users who have a personal key, or only NAME."""
-    keys = [one for one in get(_chosen(node), "/models/keys") if name is None or one["name"].lower() == name.lower()]
+    keys = [one for one in get(node, "/models/keys") if name is None or one["name"].lower() == name.lower()]
     if as_json:
         print_json(keys)
     elif keys:
@@ -73,11 +75,11 @@ def list_keys(name: str | None, node: str | None, as_json: bool) -> None:
 
 @key.command()
 @click.argument("name")
-@node_option
+@mesh_options
 @json_option
-def revoke(name: str, node: str | None, as_json: bool) -> None:
+def revoke(name: str, node: MeshConnection, as_json: bool) -> None:
     """Revoke the personal key of user NAME on all nodes."""
-    revoked = post(_chosen(node), "/models/keys/revoke", {"name": name})
+    revoked = post(node, "/models/keys/revoke", {"name": name})
     if as_json:
         print_json(revoked)
     else:
@@ -86,28 +88,20 @@ def revoke(name: str, node: str | None, as_json: bool) -> None:
 
 @key.command()
 @click.argument("action", type=click.Choice(["rotate", "off"]))
-@node_option
+@mesh_options
 @json_option
-def shared(action: str, node: str | None, as_json: bool) -> None:
+def shared(action: str, node: MeshConnection, as_json: bool) -> None:
     """Replace a node's shared key, or switch it off.
 
     This rewrites the node's key file, so it applies to every node that uses the file. No restart is needed.
     """
-    changed = post(_chosen(node), "/models/keys/shared", {"op": action})
+    changed = post(node, "/models/keys/shared", {"op": action})
     if as_json:
         print_json(changed)
         return
     if changed["key"]:
         print_text(changed["key"])
     print_status(f"the shared key is {'replaced' if changed['key'] else 'off'} on all nodes that use {changed['file']}")
-
-
-def _chosen(node: str | None) -> str | None:
-    """Return the value of `--node`, which may also precede the subcommand: `meshnode models --node NAME key list`."""
-    context = click.get_current_context().parent
-    while node is None and context is not None:
-        node, context = context.params.get("node"), context.parent
-    return node
 
 
 def _row(one: dict[str, Any]) -> tuple[str, ...]:

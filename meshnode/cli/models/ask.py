@@ -8,8 +8,10 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json
+from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.mesh_connection import MeshConnection
 
 SILENCE_TIMEOUT_S = 600.0  # a model server may have a queue
 
@@ -25,10 +27,10 @@ SILENCE_TIMEOUT_S = 600.0  # a model server may have a queue
     type=click.FloatRange(0.0),
     help="The sampling temperature; 0 gives the most likely response.",
 )
-@node_option
+@mesh_options
 @json_option
 def ask(
-    model: str, question: str | None, system: str | None, node: str | None, as_json: bool, **sampling: float | None
+    model: str, question: str | None, system: str | None, node: MeshConnection, as_json: bool, **sampling: float | None
 ) -> None:
     """Send a prompt to a model in the mesh.
 
@@ -36,10 +38,10 @@ def ask(
     """
     from meshnode.cli.models.ask_progress import with_wait_reports
     from meshnode.cli.models.ask_stream import events_of
-    from meshnode.cli.models.commands import find_gateway
+    from meshnode.cli.models.commands import with_model_key
 
     typed = None if question in (None, "-") else _require_question(str(question), model)
-    found = find_gateway(node)
+    found = with_model_key(node.any_node())
     content = typed or _require_question(sys.stdin.read(), model)
     messages = [{"role": "system", "content": system}] if system else []
     body = {

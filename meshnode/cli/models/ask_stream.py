@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
-from meshnode.cli.connection.http_client import NodeExchange
 from meshnode.core import sse
+from meshnode.core.host.node_client import request
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError, error_of
 from meshnode.models.responses import error_messages
@@ -19,11 +19,9 @@ from meshnode.models.responses import error_messages
 
 def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Iterator[dict[str, Any]]:
     """Yield the data of each event in a streamed chat. `silence_s` is the read timeout. Raises MeshError."""
-    with NodeExchange(node, silence_s) as exchange:
-        began = time.monotonic()
-        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {node.model_key}"}
-        exchange.connection.request("POST", "/v1/chat/completions", json.dumps(body).encode(), headers)
-        response = exchange.connection.getresponse()
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {node.model_key}"}
+    began, content = time.monotonic(), json.dumps(body).encode()
+    with request(node, "POST", "/v1/chat/completions", content, headers=headers, timeout_s=silence_s) as response:
         if response.status != 200:
             raise _response_error(response, time.monotonic() - began)
         for data in sse.read_data(response):

@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table, print_text
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.models.api_keys import key
 from meshnode.cli.models.limits import limit
+from meshnode.core.host.node_registry import LocalNode, model_key_from_environment
 from meshnode.errors import MeshError
-
-if TYPE_CHECKING:
-    from meshnode.core.host.node_registry import LocalNode
 
 
 @click.group(invoke_without_command=True)
-@node_option
+@mesh_options
 @json_option
 @click.pass_context
-def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
+def models(ctx: click.Context, node: MeshConnection, as_json: bool) -> None:
     """List the mesh's models and their statistics."""
     if ctx.invoked_subcommand is not None:
         return
@@ -37,17 +37,16 @@ def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
 
 @models.command()
-@node_option
+@mesh_options
 @json_option
-@click.pass_context
-def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
+def env(node: MeshConnection, as_json: bool) -> None:
     """Print shell exports that point clients at the gateway.
 
     To route OpenAI and Anthropic clients through the mesh: eval "$(meshnode models env)"
     """
     from meshnode.models.gateway_address import GatewayAddress
 
-    found = find_gateway(node or _parent_node_option(ctx))
+    found = with_model_key(node.own_node() if node.is_temporary else node.any_node())  # it must outlive this command
     base = found.url
     variables = {
         "OPENAI_BASE_URL": f"{base}/v1",
@@ -64,15 +63,14 @@ def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
 
 @models.command()
-@node_option
+@mesh_options
 @json_option
-@click.pass_context
-def reload(ctx: click.Context, node: str | None, as_json: bool) -> None:
+def reload(node: MeshConnection, as_json: bool) -> None:
     """Reload a node's model settings.
 
     Requests in flight are not interrupted.
     """
-    found = post(node or _parent_node_option(ctx), "/models/reload")
+    found = post(node, "/models/reload")
     if not isinstance(found, dict):
         raise MeshError("this node runs an earlier release that cannot reload its models: restart it")
     if as_json:
@@ -86,11 +84,8 @@ models.add_command(key)
 models.add_command(limit)
 
 
-def find_gateway(wanted: str | None) -> LocalNode:
-    """Find a node and its gateway API key. Raises MeshError if the key is unknown."""
-    from meshnode.core.host.node_registry import find_any, model_key_from_environment
-
-    found = find_any(wanted)
+def with_model_key(found: LocalNode) -> LocalNode:
+    """Return a node with its gateway API key. Raises MeshError if the key is unknown."""
     found = found._replace(model_key=found.model_key or model_key_from_environment())
     if found.model_key is None and found.pid is not None:
         raise MeshError(
@@ -103,12 +98,6 @@ def find_gateway(wanted: str | None) -> LocalNode:
             "a file and name that in MESHNODE_MODEL_KEY_FILE"
         )
     return found
-
-
-def _parent_node_option(ctx: click.Context) -> str | None:
-    """Return the group's `--node`, so that the flag also works before the subcommand."""
-    named: str | None = ctx.parent.params["node"] if ctx.parent is not None else None
-    return named
 
 
 def _row(one: dict[str, Any]) -> tuple[object, ...]:

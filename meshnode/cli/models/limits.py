@@ -6,10 +6,11 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option, unix_time_of
+from meshnode.cli.common.options import json_option, unix_time_of
 from meshnode.cli.common.output import print_json, print_status, print_table
-from meshnode.cli.connection.http_client import NodeTarget, get, post
-from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import amount, dollars
 
 
@@ -25,9 +26,9 @@ from meshnode.core.text.money import amount, dollars
 @click.option("--parallel", type=int, metavar="N", help="The maximum concurrent requests.")
 @click.option("--budget", metavar="USD[/day|/month]", help="The budget in dollars: 2.50, 50/day, 1000/month.")
 @click.option("--end", is_flag=True, help="Remove this limit, restoring the configured one.")
-@node_option
+@mesh_options
 @json_option
-def limit(node: str | None, as_json: bool, **given: Any) -> None:
+def limit(node: MeshConnection, as_json: bool, **given: Any) -> None:
     """Set a mesh-wide rate limit or budget.
 
     Without arguments, list the limits.
@@ -73,10 +74,9 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
     "--by", type=click.Choice(["model", "program", "run", "node", "user"]), default="model", show_default=True
 )
 @click.option("--since", metavar="WHEN", help="Count from a date (2026-12-01), or over a recent period: 12h, 7d.")
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def spend(node: NodeTarget, as_json: bool, by: str, since: str | None) -> None:
+def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> None:
     """Show spending on the mesh's models."""
     found = get(node, f"/models/spent?by={by}&since={_since(since)}")
     if as_json:

@@ -9,9 +9,11 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_line, print_status, print_table, print_waiting
+from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 
 WATCH_S = 2.0
 SHOWN = 20
@@ -21,16 +23,14 @@ _STATES = {"advised": "advised", "measured": "done, being measured", "kept": "do
 @click.group(invoke_without_command=True)
 @click.option("--all", "everything", is_flag=True, help="Include older decisions and expired advice.")
 @click.option("--watch", is_flag=True, help="Print each decision as it is made, until Ctrl-C.")
-@node_option
+@mesh_options
 @json_option
 @click.pass_context
-def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, as_json: bool) -> None:
+def advice(ctx: click.Context, everything: bool, watch: bool, node: MeshConnection, as_json: bool) -> None:
     """Show controller advice and decisions, with reasons."""
-    from meshnode.core.host.node_registry import find_any
-
     if ctx.invoked_subcommand is not None:
         return
-    target = find_any(node)
+    target = node.any_node()
     found = get(target, "/advice")
     if watch:
         _watch(node, found, as_json)
@@ -56,27 +56,25 @@ def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, 
 
 @advice.command()
 @click.argument("decision")
-@node_option
+@mesh_options
 @json_option
-@click.pass_context
-def undo(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> None:
+def undo(decision: str, node: MeshConnection, as_json: bool) -> None:
     """Revert DECISION, or dismiss it if it is only advice.
 
     The same change is not proposed again for an hour.
     """
-    done = _post(ctx, node, {"undo": decision}, as_json)
+    done = _post(node, {"undo": decision}, as_json)
     if done is not None:
         _report(f"{done['knob']} is {_value(done, 'before')} again; {_value(done, 'after')} is not retried for an hour")
 
 
 @advice.command()
 @click.argument("decision")
-@node_option
+@mesh_options
 @json_option
-@click.pass_context
-def take(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> None:
+def take(decision: str, node: MeshConnection, as_json: bool) -> None:
     """Apply the change that DECISION advises."""
-    done = _post(ctx, node, {"take": decision}, as_json)
+    done = _post(node, {"take": decision}, as_json)
     if done is not None:
         _report(
             f"{done['knob']} is {_value(done, 'after')} now, was {_value(done, 'before')}; its effect is being measured"
@@ -88,18 +86,16 @@ def take(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
 @click.argument("mode", required=False, metavar="[off|advise|act]")
 @click.option("--min", "least", metavar="N", help="The lower bound; for the cache, a size such as 64MiB.")
 @click.option("--max", "most", metavar="N", help="The upper bound.")
-@click.option("--only", metavar="NODE", help="Apply to this node only [all nodes].")
-@node_option
+@host_option("Apply to this node only [all nodes].", "--only")
+@mesh_options
 @json_option
-@click.pass_context
 def set_(
-    ctx: click.Context,
     kind: str,
     mode: str | None,
     least: str | None,
     most: str | None,
-    only: str | None,
-    node: str | None,
+    host: str | None,
+    node: MeshConnection,
     as_json: bool,
 ) -> None:
     """Set a controller's mode and bounds.
@@ -108,18 +104,15 @@ def set_(
     """
     if all(one is None for one in (mode, least, most)):
         raise click.UsageError("specify a mode (off, advise or act), or --min and --max")
-    given = {"mode": mode, "min": _number(least), "max": _number(most), "node": only}
-    done = _post(
-        ctx, node, {"allow": kind, **{name: value for name, value in given.items() if value is not None}}, as_json
-    )
+    given = {"mode": mode, "min": _number(least), "max": _number(most), "node": host}
+    done = _post(node, {"allow": kind, **{name: value for name, value in given.items() if value is not None}}, as_json)
     if done is not None:
         _report(f"set on {', '.join(done['nodes'])}")
 
 
-def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: bool) -> Any:
+def _post(node: MeshConnection, body: dict[str, Any], as_json: bool) -> Any:
     """Post to /advice and return the response, or print it as JSON and return None."""
-    named = node or (ctx.parent.params["node"] if ctx.parent is not None else None)
-    done = post(named, "/advice", body)
+    done = post(node, "/advice", body)
     if as_json:
         print_json(done)
         return None
@@ -139,7 +132,7 @@ def _number(text: str | None) -> float | str | None:
     return number if number is None or isfinite(number) else text
 
 
-def _watch(node: str | None, found: list[dict[str, Any]], as_json: bool) -> None:
+def _watch(node: MeshConnection, found: list[dict[str, Any]], as_json: bool) -> None:
     print_waiting("decisions")
     seen = {(one["id"], one["state"]) for one in _decisions(found)}
     while True:

@@ -1,16 +1,19 @@
-"""The `page` command, which prints a node's dashboard URL."""
+"""The `dashboard` command, which prints a node's dashboard URL."""
 
 from __future__ import annotations
 
+import threading
+
 import click
 
-from meshnode.cli.common.options import node_option
-from meshnode.cli.common.output import print_line
+from meshnode.cli.common.output import print_line, print_status
+from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import MeshError
 
 
 @click.command()
-@node_option
+@mesh_options
 @click.option(
     "--token",
     "show_token",
@@ -18,11 +21,12 @@ from meshnode.errors import MeshError
     help="Also print the node's token, which the dashboard needs to sign in and make changes.",
 )
 @click.option("--open", "in_browser", is_flag=True, help="Open the dashboard in the browser.")
-def page(node: str | None, show_token: bool, in_browser: bool) -> None:
-    """Print the URL of a node's dashboard."""
-    from meshnode.core.host.node_registry import find_any
+def dashboard(node: MeshConnection, show_token: bool, in_browser: bool) -> None:
+    """Print the URL of the dashboard.
 
-    found = find_any(node)
+    Without a running node, this command serves the dashboard itself, until Ctrl-C.
+    """
+    found = node.any_node()
     address = f"{found.url}/"
     print_line(address)
     if show_token:
@@ -31,3 +35,6 @@ def page(node: str | None, show_token: bool, in_browser: bool) -> None:
         print_line(found.token)
     if in_browser:
         click.launch(address)
+    if node.is_temporary:
+        print_status("serving the dashboard until you press Ctrl-C")
+        threading.Event().wait()

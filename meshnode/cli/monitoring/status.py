@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from typing import Any
+from urllib.parse import quote
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
-from meshnode.cli.connection.http_client import NodeTarget, get
-from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.cli.connection.flags import host_option, mesh_options
+from meshnode.cli.connection.http_client import get
+from meshnode.cli.connection.mesh_connection import MeshConnection
+
+_on = host_option("The node, by name or id [the local node, or the seed].")
 
 
 @click.command()
 @click.option("--releases", is_flag=True, help="Show each node's release and the version of its app.")
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def members(releases: bool, node: NodeTarget, as_json: bool) -> None:
+def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
     """List the nodes of the mesh, as one node sees them."""
     found = get(node, "/members?releases" if releases else "/members")
     if as_json:
@@ -52,11 +55,12 @@ def members(releases: bool, node: NodeTarget, as_json: bool) -> None:
 
 
 @click.command()
-@node_option
+@_on
+@mesh_options
 @json_option
-def status(node: str | None, as_json: bool) -> None:
+def status(host: str | None, node: MeshConnection, as_json: bool) -> None:
     """Show a node's status: mesh, leader, voters, log, channels."""
-    found = get(node, "/status")
+    found = _report_of(node, host, "status")
     if as_json:
         print_json(found)
         return
@@ -78,14 +82,15 @@ def status(node: str | None, as_json: bool) -> None:
 
 
 @click.command()
-@node_option
+@_on
+@mesh_options
 @json_option
-def health(node: str | None, as_json: bool) -> None:
+def health(host: str | None, node: MeshConnection, as_json: bool) -> None:
     """Show the health of a node's components.
 
     Exit 1 if any is unhealthy.
     """
-    found = get(node, "/health")
+    found = _report_of(node, host, "health")
     if as_json:
         print_json(found)
     else:
@@ -97,9 +102,9 @@ def health(node: str | None, as_json: bool) -> None:
 
 
 @click.command()
-@node_option
+@mesh_options
 @json_option
-def programs(node: str | None, as_json: bool) -> None:
+def programs(node: MeshConnection, as_json: bool) -> None:
     """List the programs of the mesh, and their nodes."""
     found = get(node, "/programs")
     if as_json:
@@ -117,11 +122,12 @@ def programs(node: str | None, as_json: bool) -> None:
 
 
 @click.command()
-@node_option
+@_on
+@mesh_options
 @json_option
-def tools(node: str | None, as_json: bool) -> None:
+def tools(host: str | None, node: MeshConnection, as_json: bool) -> None:
     """List a node's tools, and their arguments."""
-    found = get(node, "/tools")
+    found = _report_of(node, host, "tools")
     if as_json:
         print_json(found)
     elif found:
@@ -129,6 +135,12 @@ def tools(node: str | None, as_json: bool) -> None:
         print_table(("tool", "arguments", "what it does"), rows)
     else:
         print_status("this node has no tools; declare one with @app.tool")
+
+
+def _report_of(node: MeshConnection, host: str | None, report: str) -> Any:
+    """Return one node's status, health or tools, through another node if necessary."""
+    target, host = node.route_to(host)
+    return get(target, f"/{report}" if host is None else f"/members/{quote(host, safe='', errors='replace')}/{report}")
 
 
 def _named(key: str, value: Any, names: dict[str, str]) -> object:

@@ -8,13 +8,15 @@ from urllib.parse import quote
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_line, print_waiting
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_lines
+from meshnode.cli.connection.mesh_connection import MeshConnection
 
 
 @click.command()
-@node_option
+@mesh_options
 @json_option
 @click.option(
     "--filter",
@@ -25,7 +27,7 @@ from meshnode.cli.connection.http_client import get_lines
     "too.",
 )
 @click.option("--count", type=int, metavar="N", help="Exit after N lines.")
-def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None:
+def tap(node: MeshConnection, as_json: bool, wanted: str, count: int | None) -> None:
     """Stream operations from all nodes, one per line.
 
     Prints each finished span and each mesh event. Press Ctrl-C to stop.

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from meshnode.cli.common.options import node_option
 from meshnode.cli.common.output import CELL, UNTRUNCATED_COLUMNS, brief
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_text_lines
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.monitoring.status import is_past_client, load
 from meshnode.core import sse
 from meshnode.core.text.terminal_escaping import visible
@@ -25,9 +26,9 @@ ENDPOINT_STYLES = {"ok": "green", "busy": "yellow", "failing": "red"}
 
 
 @click.command()
-@node_option
+@mesh_options
 @click.option("--once", is_flag=True, help="Sample for two seconds, print one snapshot and exit.")
-def top(node: str | None, once: bool) -> None:
+def top(node: MeshConnection, once: bool) -> None:
     """Watch the mesh in the terminal.
 
     Shows members, consensus, channels, models, ecosystems, variables, evaluations, demo rounds and sessions. Press
@@ -52,7 +53,7 @@ def top(node: str | None, once: bool) -> None:
             live.update(view.render(), refresh=True)
 
 
-def events(node: str | None) -> Iterator[dict[str, Any]]:
+def events(node: MeshConnection) -> Iterator[dict[str, Any]]:
     """Yield the changed sections from GET /events. Raises Unreachable."""
     for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(node, "/events")):
         yield json.loads(data)

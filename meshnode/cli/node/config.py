@@ -7,14 +7,16 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_table
+from meshnode.cli.connection.flags import tls_ca_option
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.node.options import SettingsCommand, load
 
 
 @click.command(cls=SettingsCommand)
-@node_option
+@click.option("--node", metavar="NAME|HOST:HTTPPORT|URL", help="Show the settings of this running node.")
+@tls_ca_option
 @json_option
 def config(file: Path | None, node: str | None, as_json: bool, **settings: Any) -> None:
     """Show the effective settings and their sources.

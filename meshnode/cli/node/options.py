@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
 PATH = click.Path(path_type=Path)
-_TYPES: dict[type, click.ParamType] = {int: click.INT, float: click.FLOAT, Path: PATH}
+_TYPES: dict[Any, Any] = {int: click.INT, float: click.FLOAT, Path: PATH}
 
 
 class SettingsCommand(click.Command):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,9 +9,10 @@ import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, metric_option
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import budget_option, json_option, node_option, pairs_of, runs_option
+from meshnode.cli.common.options import budget_option, json_option, pairs_of, runs_option
 from meshnode.cli.common.output import reserve_stdout
-from meshnode.cli.connection.temporary_node import temporary_node_options
+from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags, mesh_options
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.costs import estimate
 from meshnode.cli.optimize.report import report
 from meshnode.cli.optimize.view import live_view
@@ -21,11 +21,7 @@ from meshnode.errors import ConfigError, MeshError
 from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
-    from meshnode.core.config.node import Config
-    from meshnode.optimization.results import OptimisationProgress, OptimisationResult
-
-Show = Callable[["OptimisationProgress"], None]
-Examples = Iterable[Mapping[str, Any]]
+    from meshnode.cli.evaluate.in_process import InProcessProgramClient
 
 
 @click.command()
@@ -112,9 +108,9 @@ Examples = Iterable[Mapping[str, Any]]
 @click.option("--resume", "run", metavar="RUN", help="Resume a run, skipping completed work.")
 @click.option("--out", metavar="STATE.json", type=FILE, help="Write the best state to this file.")
 @detach_options
-@temporary_node_options("optimise")
+@app_options(APP_HELP.format("Optimize"))
 @runs_option
-@node_option
+@mesh_options
 @json_option
 def optimize(
     program: str,
@@ -138,11 +134,8 @@ def optimize(
     detach: bool,
     name: str | None,
     notify: str | None,
-    app: str | None,
-    seed: tuple[str, ...],
-    key_file: Path | None,
     url: str | None,
-    node: str | None,
+    node: MeshConnection,
     as_json: bool,
     **settings: Any,
 ) -> None:
@@ -151,15 +144,13 @@ def optimize(
     The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
     """
     from meshnode.cli.common.dataset_options import precheck_files
-    from meshnode.cli.common.file_options import config_files, read_object
+    from meshnode.cli.common.file_options import read_object
     from meshnode.cli.common.output_files import check_outputs
-    from meshnode.cli.connection.temporary_node import temporary_node_config
-    from meshnode.cli.evaluate.command import warn_of_budget_gaps
+    from meshnode.cli.evaluate.execution import program_client
     from meshnode.core.text.parse_values import json_or_text
     from meshnode.runs.store import default_url
 
-    if node is not None and (app or seed):
-        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
+    check_app_flags(node)
     check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url}, notify)
     found = precheck_files(data, columns, metric)
     training = precheck_files([train], columns, metric) if train is not None else None
@@ -184,68 +175,43 @@ def optimize(
     if dry_run:
         if settings["run"] is not None:
             raise click.BadParameter("estimates a whole run; leave out --resume", param_hint="--dry-run")
-        config = _config(app, seed, key_file, node)
+        config = _in_process(node).config
         reserve_stdout()
         with found.in_use():
             estimate(program, found.examples, settings, config, as_json=as_json)
         return
     if detach:
-        client = temporary_node_config(app, seed, key_file) if app or seed else None
-        if client is None and settings.get("budget_usd") is not None:
-            warn_of_budget_gaps(program, node)
+        client = program_client(node, detach=True)
+        if settings.get("budget_usd") is not None:
+            client.warn_of_budget_gaps(program)
         settings["train"] = list(training.examples) if training else None
         given = {"metric": metric, "name": name, "optimize": settings}
         reserve_stdout()
         with found.in_use():
-            submit_detached(program, found.examples, [given], notify=notify, node=node, config=client, as_json=as_json)
+            submit_detached(program, found.examples, [given], notify=notify, node=node, client=client, as_json=as_json)
         return
     settings |= {"runs": url or default_url(), "name": name}
-    config = _config(app, seed, key_file, node)
+    coordinator = _in_process(node)
     inputs = [*found.paths, *(path for one in (training, testing) if one for path in one.paths)]
-    check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])
+    check_outputs({"--out": out}, [*inputs, instructions, base, *coordinator.input_files()])
     reserve_stdout()
     with found.in_use(), live_view(program) as show:
-        result = _work(program, found.examples, settings, config, show)
+        result = coordinator.optimize(program, found.examples, settings, show)
     report(result.to_json(), out, as_json=as_json)
     if all(trial.failed == trial.examples for trial in result.trials):
         raise MeshError(f"no example succeeded with any candidate: {result.trials[0].error}")
 
 
-def _work(
-    program: str,
-    examples: Examples,
-    settings: dict[str, Any],
-    config: Config,
-    show: Show,
-) -> OptimisationResult:
-    from meshnode.cli.connection.temporary_node import run_temporary_node
-    from meshnode.cli.runs.resume_hint import with_resume_hint
-    from meshnode.core.logs import configure_logs
-    from meshnode.core.runtime.event_loop import run
+def _in_process(node: MeshConnection) -> InProcessProgramClient:
+    """Return the client of an attached optimization, which this process always coordinates."""
+    from meshnode.cli.evaluate.in_process import InProcessProgramClient
 
-    configure_logs(config.log_level)
-    run_ids: list[str] = []
-
-    async def work() -> OptimisationResult:
-        async with run_temporary_node(config) as node:
-            return await node.optimize(program, examples, on_progress=show, on_run=run_ids.append, **settings)
-
-    with with_resume_hint(lambda: run_ids[0] if run_ids else None):
-        return run(work())
-
-
-def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
-    """Configure a temporary node: standalone with an app, or a client of the seeds' or a local node's mesh."""
-    from meshnode.cli.connection.temporary_node import gossip_of, temporary_node_config
-
-    if not app and not seeds:
-        try:
-            seeds = (gossip_of(node),)
-        except MeshError as error:
-            if error.reason == Reason.NO_LOCAL_NODE:
-                raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
-            raise
-    return temporary_node_config(app, seeds, key_file)
+    try:
+        return InProcessProgramClient.for_flags(node)
+    except MeshError as error:
+        if error.reason == Reason.NO_LOCAL_NODE:
+            raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
+        raise
 
 
 def _variable(text: str) -> tuple[str, str | None]:

@@ -10,6 +10,7 @@ from meshnode.core.text.money import amount
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
+    from meshnode.node import Node
     from meshnode.optimization.estimate import OptimisationEstimate
 
 
@@ -19,21 +20,17 @@ def estimate(
     """Print the estimate of a dry run."""
     import msgspec
 
-    from meshnode.cli.connection.temporary_node import run_temporary_node
-    from meshnode.core.logs import configure_logs
-    from meshnode.core.runtime.event_loop import run
+    from meshnode.cli.connection.temporary_node import run_on_temporary_node
     from meshnode.evaluation.pinning import Pins
     from meshnode.optimization.estimate import estimate_optimisation
     from meshnode.optimization.request import optimisation_request
 
-    configure_logs(config.log_level)
     request = optimisation_request(program, settings)
 
-    async def work() -> OptimisationEstimate:
-        async with run_temporary_node(config) as node:
-            return await estimate_optimisation(node.mesh, program, examples, request, Pins(node.mesh, node.variables))
+    async def work(node: Node) -> OptimisationEstimate:
+        return await estimate_optimisation(node.mesh, program, examples, request, Pins(node.mesh, node.variables))
 
-    found = run(work())
+    found = run_on_temporary_node(config, work)
     if as_json:
         print_json(msgspec.to_builtins(found))
         return

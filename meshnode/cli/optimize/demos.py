@@ -13,9 +13,11 @@ import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import json_option, node_option
+from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post_for_lines
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 
 if TYPE_CHECKING:
@@ -40,7 +42,7 @@ def demos() -> None:
 )
 @click.option("--out", type=FILE, help="Write the demos and their proof to this file, which works as --state.")
 @click.option("--dry-run", is_flag=True, help="Only estimate the number of program runs.")
-@node_option
+@mesh_options
 @json_option
 def select(
     program: str,
@@ -51,7 +53,7 @@ def select(
     deadline_s: float | None,
     out: Path | None,
     dry_run: bool,
-    node: str | None,
+    node: MeshConnection,
     as_json: bool,
 ) -> None:
     """Choose demos for a program from examples.
@@ -132,7 +134,7 @@ def verify(file: Path) -> None:
     )
 
 
-def _estimate(program: str, examples: int, k: int, node: str | None) -> dict[str, int]:
+def _estimate(program: str, examples: int, k: int, node: MeshConnection) -> dict[str, int]:
     """Return the runs and nodes of a selection; empty if no node has the program."""
     from meshnode.optimization.demos.estimate import estimated_runs
 

@@ -8,9 +8,11 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import json_option, node_option, runs_option
+from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import print_json, print_line, print_status, print_table
+from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post, program_path
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import InvalidInput
 
 BUILD_S = 600.0  # a node builds the program before it responds
@@ -22,10 +24,16 @@ BUILD_S = 600.0  # a node builds the program before it responds
 @click.option("--rollback", is_flag=True, help="Return to the version before the current one.")
 @click.option("--history", is_flag=True, help="List promotions and rollbacks, newest first.")
 @runs_option
-@node_option
+@mesh_options
 @json_option
 def promote(
-    program: str, source: str | None, rollback: bool, history: bool, url: str | None, node: str | None, as_json: bool
+    program: str,
+    source: str | None,
+    rollback: bool,
+    history: bool,
+    url: str | None,
+    node: MeshConnection,
+    as_json: bool,
 ) -> None:
     """Make a state a program's default on every node.
 
@@ -61,11 +69,11 @@ def _from_file(source: str) -> dict[str, Any]:
     return {"state": read_object(path, "the state file", InvalidInput), "source": path.name}
 
 
-def _from_run(program: str, run: str, url: str | None, node: str | None) -> dict[str, Any]:
-    from meshnode.runs import load
+def _from_run(program: str, run: str, url: str | None, node: MeshConnection) -> dict[str, Any]:
+    from meshnode.cli.runs.lookup import load_run
     from meshnode.runs.store.run_liveness import run_status
 
-    with load(run, runs=url, node=node if url is None else None) as stored:
+    with load_run(run, url, node if url is None else None) as stored:
         if stored.run.kind == "dspy":
             raise InvalidInput(f"run {stored.run_id} stores DSPy calls but no state; promote a file from DSPy's save()")
         if stored.is_job:

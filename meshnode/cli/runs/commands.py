@@ -14,11 +14,13 @@ import click
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
-from meshnode.cli.connection.http_client import NodeTarget
-from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.report import held_out_pairs, print_trials
 from meshnode.cli.runs import control as run_control
+from meshnode.cli.runs.lookup import load_run, newest_runs
 from meshnode.cli.runs.rescore import rescore
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
@@ -30,10 +32,6 @@ if TYPE_CHECKING:
 
 PROMPTS = 10  # the best prompts listed for a job or a DSPy session
 POINTS = 200  # points plotted for a long evaluation
-
-node_option = click.option(
-    "--node", metavar="NAME|HOST:HTTPPORT", help="Read the runs of the whole mesh through this node."
-)
 
 
 @click.group()
@@ -48,15 +46,14 @@ for _command in (*run_control.COMMANDS, rescore):
 @runs.command("list")
 @click.option("--limit", metavar="N", type=click.IntRange(1), default=20, help="How many runs to list [20].")
 @runs_option
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
+def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """List runs, the newest first."""
-    from meshnode.runs import newest, title_of
+    from meshnode.runs import title_of
     from meshnode.runs.store.run_liveness import resume_hint, run_status
 
-    found = newest(limit, runs=url, node=node)
+    found = newest_runs(limit, url, node)
     if as_json:
         print_json([_plain(run) for run in found])
     elif found:
@@ -70,14 +67,14 @@ def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> N
         )
         if (interrupted := next(filter(resume_hint, found), None)) is not None:
             print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
-    elif node is not None:
+    elif node.is_explicit or (url is None and load_saved_mesh() is not None):
         print_status("this mesh has no stored runs")
     else:
         from meshnode.core.text.redaction import hide_in_text
         from meshnode.runs.store import default_url
 
         location = hide_in_text(url or default_url())
-        print_status(f"no runs are stored in {location}; --node NAME and `meshnode page` show the runs of a mesh")
+        print_status(f"no runs are stored in {location}; --node NAME and `meshnode dashboard` show the runs of a mesh")
 
 
 @runs.command()
@@ -86,11 +83,10 @@ def list_runs(limit: int, url: str | None, node: NodeTarget, as_json: bool) -> N
 @click.option("--failed", is_flag=True, help="Show only the rows that failed, each with its error.")
 @click.option("--worst", metavar="N", type=click.IntRange(1), help="Show the N rows with the lowest scores.")
 @runs_option
-@node_option
-@seed_options
+@mesh_options
 @json_option
 def show(
-    run: str, rows: bool, failed: bool, worst: int | None, url: str | None, node: NodeTarget, as_json: bool
+    run: str, rows: bool, failed: bool, worst: int | None, url: str | None, node: MeshConnection, as_json: bool
 ) -> None:
     """Show one run: settings, trials, and the score over time.
 
@@ -98,10 +94,9 @@ def show(
     """
     import msgspec
 
-    from meshnode.runs import load
     from meshnode.runs.store.run_liveness import resume_hint
 
-    with load(run, runs=url, node=node) as stored:
+    with load_run(run, url, node) as stored:
         if rows or failed or worst is not None:
             from meshnode.cli.runs.rows import print_requests, print_rows
 
@@ -140,18 +135,16 @@ def show(
     "--rows", "most", metavar="N", type=click.IntRange(0), default=10, help="How many changed rows to show [10]."
 )
 @runs_option
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def diff(before: str, after: str, most: int, url: str | None, node: NodeTarget, as_json: bool) -> None:
+def diff(before: str, after: str, most: int, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """Compare two runs.
 
     Shows the score difference, whether it is statistically significant, and the rows that changed.
     """
     from meshnode.cli.runs.rows import print_comparison
-    from meshnode.runs import load
 
-    with load(before, runs=url, node=node) as first, load(after, runs=url, node=node) as second:
+    with load_run(before, url, node) as first, load_run(after, url, node) as second:
         if as_json:
             import msgspec
 
@@ -164,22 +157,20 @@ def diff(before: str, after: str, most: int, url: str | None, node: NodeTarget, 
 @click.argument("run", metavar="[RUN]", default="last")
 @click.option("--out", metavar="FILE", type=FILE, required=True, help="A .csv, .jsonl or .parquet file.")
 @runs_option
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def export(run: str, out: Path, url: str | None, node: NodeTarget, as_json: bool) -> None:
+def export(run: str, out: Path, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """Write a run's inputs, outputs and scores to a file, in input order.
 
     An optimisation exports the rows of its best trial.
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
-    from meshnode.runs import load
     from meshnode.runs.store.run_liveness import run_status
 
     table_format(out)
     check_outputs({"--out": out})
-    with load(run, runs=url, node=node) as stored, closing(TableOutput(out, scored=stored.is_scored)) as table:
+    with load_run(run, url, node) as stored, closing(TableOutput(out, scored=stored.is_scored)) as table:
         status = run_status(stored.run)
         for row in stored.rows():
             table.add(row)

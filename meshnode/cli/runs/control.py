@@ -13,11 +13,12 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import budget_option, json_option, node_option
+from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
-from meshnode.cli.connection.http_client import NodeTarget, get, get_lines, post
+from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.http_client import get, get_lines, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import RETRY_S, pause_before_retry
-from meshnode.cli.connection.temporary_node import seed_options
 from meshnode.cli.jobs.output import wait_for_job
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
@@ -26,10 +27,9 @@ from meshnode.errors import InvalidInput, MeshError, error_of
 
 @click.command()
 @click.argument("run", required=False)
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
+def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
     """Show the progress of one detached run, or of all."""
     if run is not None and (attached := attached_run(run, node)) is not None:
         _print_attached(_attached_status(attached, node), as_json=as_json)
@@ -70,11 +70,10 @@ def status(run: str | None, node: NodeTarget, as_json: bool) -> None:
 )
 @click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
-@node_option
-@seed_options
+@mesh_options
 @json_option
 def wait(
-    run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: NodeTarget, as_json: bool
+    run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: MeshConnection, as_json: bool
 ) -> None:
     """Wait for a detached run and print its result.
 
@@ -120,20 +119,18 @@ def wait(
 
 @click.command()
 @click.argument("run")
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def cancel(run: str, node: NodeTarget, as_json: bool) -> None:
+def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
     """End a detached run, keeping its finished rows."""
     print_run_status(post(node, f"{_detached_path(run, node)}/cancel"), as_json=as_json)
 
 
 @click.command()
 @click.argument("run")
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def pause(run: str, node: NodeTarget, as_json: bool) -> None:
+def pause(run: str, node: MeshConnection, as_json: bool) -> None:
     """Stop a detached run until it is resumed."""
     print_run_status(post(node, f"{_detached_path(run, node)}/pause"), as_json=as_json)
 
@@ -142,10 +139,9 @@ def pause(run: str, node: NodeTarget, as_json: bool) -> None:
 @click.argument("run")
 @budget_option("--budget", "budget", description="A new budget, including what is spent.")
 @click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def resume(run: str, budget: float | None, retry_failed: bool, node: NodeTarget, as_json: bool) -> None:
+def resume(run: str, budget: float | None, retry_failed: bool, node: MeshConnection, as_json: bool) -> None:
     """Continue a paused or failed detached run."""
     body = {"budget": budget, "retry_failed": retry_failed}
     print_run_status(post(node, f"{_detached_path(run, node)}/resume", body), as_json=as_json)
@@ -153,10 +149,9 @@ def resume(run: str, budget: float | None, retry_failed: bool, node: NodeTarget,
 
 @click.command()
 @click.argument("run")
-@node_option
-@seed_options
+@mesh_options
 @json_option
-def delete(run: str, node: NodeTarget, as_json: bool) -> None:
+def delete(run: str, node: MeshConnection, as_json: bool) -> None:
     """Delete all copies of a detached run."""
     deleted = post(node, f"{_detached_path(run, node)}/delete")
     if as_json:
@@ -168,7 +163,7 @@ def delete(run: str, node: NodeTarget, as_json: bool) -> None:
 COMMANDS = (status, wait, cancel, pause, resume, delete)
 
 
-def attached_run(run: str, node: NodeTarget) -> str | None:
+def attached_run(run: str, node: MeshConnection) -> str | None:
     """Return the id of the attached run that a name or "last" means, or None if it means no such run.
 
     The routes of detached runs know only those, and would take an older run in its place.
@@ -182,7 +177,7 @@ def attached_run(run: str, node: NodeTarget) -> str | None:
     return None if found["detached"] or found["run"] == run else str(found["run"])
 
 
-def _detached_path(run: str, node: NodeTarget) -> str:
+def _detached_path(run: str, node: MeshConnection) -> str:
     if (attached := attached_run(run, node)) is not None:
         raise InvalidInput(
             f"{run!r} means run {attached}, which is not detached; give an id that `meshnode runs status` lists"
@@ -190,7 +185,7 @@ def _detached_path(run: str, node: NodeTarget) -> str:
     return _path(run)
 
 
-def _attached_status(run_id: str, node: NodeTarget) -> dict[str, Any]:
+def _attached_status(run_id: str, node: MeshConnection) -> dict[str, Any]:
     import msgspec
 
     from meshnode.runs.store.run_liveness import run_status
@@ -212,7 +207,7 @@ def _print_attached(status: dict[str, Any], *, as_json: bool) -> None:
         print_status(f"this run is not detached; `meshnode runs show {status['run']}` has its details")
 
 
-def _wait_for_attached(run_id: str, node: NodeTarget, fail_under: float | None, *, as_json: bool) -> None:
+def _wait_for_attached(run_id: str, node: MeshConnection, fail_under: float | None, *, as_json: bool) -> None:
     from meshnode.cli.evaluate.command import EXIT_FAILED, exit_by_score
 
     while (status := _attached_status(run_id, node))["status"] == "running":
@@ -246,7 +241,7 @@ def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, o
 
 def _follow(
     run: dict[str, Any],
-    node: NodeTarget,
+    node: MeshConnection,
     take: Callable[[dict[str, Any]], None],
     unfinished: Callable[[dict[str, Any], dict[str, Any] | None], None],
 ) -> dict[str, Any]:
@@ -254,7 +249,7 @@ def _follow(
 
     unfinished: gets the last status and the best state of a run that is not done, before its error is raised.
     """
-    from meshnode.cli.evaluate.execution import progress_bar
+    from meshnode.cli.evaluate.progress import progress_bar
 
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None

@@ -5,23 +5,18 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import dollars
-from meshnode.errors import AppError, MeshError
 
 if TYPE_CHECKING:
-    from meshnode.core.config.node import Config
-    from meshnode.detached.shipment import Shipment
+    from meshnode.cli.evaluate.execution import ProgramClient
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-UPLOAD_S = 3600.0  # the node responds only once it has all the data
 
 
 def notify_option(command: F) -> F:
@@ -62,39 +57,28 @@ def submit_detached(
     examples: Iterable[Mapping[str, Any]],
     variants: Sequence[dict[str, Any]],
     *,
-    node: str | None,
-    config: Config | None,
+    node: MeshConnection,
+    client: ProgramClient,
     as_json: bool,
     notify: str | None = None,
 ) -> list[str]:
     """Submit one run per variant, print their statuses and return their ids.
 
-    variants: each is the first line of POST /detached-runs. With `config`, this process joins the mesh as a client
-    instead of using a node's HTTP API.
+    variants: each is the first line of POST /detached-runs.
     """
-    from meshnode.cli.connection.http_client import post_lines
-    from meshnode.cli.evaluate.execution import request_chunks
     from meshnode.evaluation.run_writer import user_at_host
 
-    if config is not None and not config.seeds:
-        config = _client_of_local_node(config)
     statuses: list[dict[str, Any]] = []
-    scan = cache(_scan)  # once for all variants
     try:
         for variant in variants:
             options = {**variant, "by": user_at_host()} | ({} if notify is None else {"notify": notify})
-            if config is None:
-                chunks = request_chunks({"program": program, **options}, examples)
-                [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
-            else:
-                status = _submit_as_client(program, examples, options, config, scan)
+            status = client.submit(program, examples, options)
             statuses.append(status)
             if "warning" in status:
                 print_status(f"warning: {status['warning']}")
             if not as_json:
                 print_run_status(status, as_json=False)
-                client = () if config is None else (config.seeds, config.key_file)
-                command = ["meshnode", "runs", "wait", status["run"], *connection_flags(node, *client)]
+                command = ["meshnode", "runs", "wait", status["run"], *node.flags()]
                 print_status(f"get the result with `{shlex.join(command)}`")
     finally:  # a rejected variant must not hide the runs that are already spending money
         if as_json and statuses:
@@ -146,80 +130,3 @@ def format_run_spend(status: Mapping[str, Any]) -> str | None:
             f" of {dollars(budget)}" if budget else "",
         )
     )
-
-
-def connection_flags(node: str | None, seeds: Sequence[str] = (), key_file: Path | None = None) -> list[str]:
-    """Return the flags with which another command reaches the same mesh."""
-    if not seeds:
-        return [] if node is None else ["--node", node]
-    return ["--seed", seeds[0], *([] if key_file is None else ["--mesh-key", str(key_file)])]
-
-
-def _client_of_local_node(config: Config) -> Config:
-    from meshnode.cli.connection.temporary_node import gossip_of, temporary_node_config
-
-    try:
-        seed = gossip_of(None)
-    except MeshError:
-        raise click.BadParameter("needs a running node; start one, or add --seed", param_hint="--detach") from None
-    return temporary_node_config(config.app, (seed,), config.key_file)
-
-
-def _scan(app: str) -> Shipment:
-    from meshnode.cli.apps.deploy import describe_shipment, local_secrets
-    from meshnode.detached.shipment import scan_shipment
-
-    shipment = scan_shipment(app, Path(), local_secrets(None, dry_run=True))
-    print_status(describe_shipment(shipment.project.files, shipment.left_out))
-    return shipment
-
-
-def _submit_as_client(
-    program: str,
-    examples: Iterable[Mapping[str, Any]],
-    options: dict[str, Any],
-    config: Config,
-    scan: Callable[[str], Shipment],
-) -> dict[str, Any]:
-    """Submit a run. With an app, it brings the current folder if any host accepts that."""
-    import asyncio
-
-    import msgspec
-
-    from meshnode.cli.connection.temporary_node import run_temporary_node
-    from meshnode.core.logs import configure_logs
-    from meshnode.core.runtime.event_loop import run
-    from meshnode.detached.placement import can_run_code
-    from meshnode.evaluation.request import KIND as EVALUATION
-    from meshnode.optimization.history import KIND as OPTIMISATION
-    from meshnode.programs.app import load_app
-
-    app, load_error = config.app, None
-    search = options.pop("optimize", None)
-    options = {**(search or {}), **options}
-
-    async def submit() -> dict[str, Any]:
-        async with run_temporary_node(config) as node:
-            hosts = [one for one in node.members() if one.state == "alive"]
-            if app is not None and any(can_run_code(one, options.get("tags") or {}) for one in hosts):
-                shipment, kind = await asyncio.to_thread(scan, app), EVALUATION if search is None else OPTIMISATION
-                declared = None if node.app is None else node.app.time_limits.get(program)
-                if declared is not None and options.get("task_timeout_s") is None:
-                    options["task_timeout_s"] = declared.timeout_s
-                handle = await node.detached.ship(shipment, kind, program, examples, options)
-            else:
-                if load_error is not None:
-                    raise load_error
-                if app is not None:
-                    print_status("warning: no host has --accept-apps, so the run uses the nodes' app, not your files")
-                start = node.detached.evaluate if search is None else node.detached.optimize
-                handle = await start(program, examples, **options)
-            return msgspec.structs.asdict(await handle.progress())
-
-    configure_logs(config.log_level)
-    if app is not None:
-        try:
-            load_app(app)  # the client registers the variables that it declares
-        except AppError as error:  # its packages may be installed only on the hosts
-            config, load_error = config.model_copy(update={"app": None}), error
-    return run(submit())

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from meshnode.cli.common.dataset_options import metrics_option
-from meshnode.cli.common.options import budget_option, json_option, node_option, runs_option
+from meshnode.cli.common.options import budget_option, json_option, runs_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
-from meshnode.cli.connection.http_client import NodeTarget
-from meshnode.cli.connection.temporary_node import seed_options
+from meshnode.cli.connection.flags import app_options, mesh_options
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.runs.lookup import load_run
 
 
 @click.command()
@@ -19,10 +21,9 @@ from meshnode.cli.connection.temporary_node import seed_options
 @metrics_option
 @click.option("--name", metavar="NAME", help="A name for the new run, to use instead of its id.")
 @budget_option("budget", description="The spending limit for metrics that call a model.")
-@click.option("--app", metavar="MODULE:ATTR", help="Score in this process with this app. No node is needed.")
+@app_options("Score in this process with this app. No node is needed.")
 @runs_option
-@node_option
-@seed_options
+@mesh_options
 @json_option
 def rescore(
     run: str,
@@ -30,8 +31,7 @@ def rescore(
     name: str | None,
     budget: float | None,
     url: str | None,
-    app: str | None,
-    node: NodeTarget,
+    node: MeshConnection,
     as_json: bool,
 ) -> None:
     """Score a run's stored predictions with other metrics.
@@ -41,29 +41,28 @@ def rescore(
     """
     import msgspec
 
-    from meshnode.cli.connection.temporary_node import temporary_node_config
     from meshnode.cli.evaluate.command import exit_by_score
-    from meshnode.cli.evaluate.execution import run_evaluation
+    from meshnode.cli.evaluate.execution import HttpProgramClient, program_client
     from meshnode.cli.runs.rows import format_failed, format_spend, print_warnings, score_pairs
     from meshnode.evaluation.metrics import is_built_in
     from meshnode.evaluation.results import Row, Spent, row_from_json
-    from meshnode.runs import load
     from meshnode.runs.rescoring import score_here
 
-    config = temporary_node_config(app, (), None) if app else None
+    # --node and --seed say where the run is stored, also with an app.
+    client = HttpProgramClient(node) if node.app is None else program_client(replace(node, node=None, seeds=()))
     options = {"metric": list(metrics), "predictions": True, "budget": budget}
 
     def score_in_workers(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
         def take(fields: dict[str, Any]) -> None:
             on_row(row_from_json(fields))
 
-        scored = run_evaluation(stored.program, inputs, options, take, node=node, config=config, keep=False)
+        scored = client.evaluate(stored.program, inputs, options, take, keep=False)
         spent: Spent | None = msgspec.convert(scored.get("spent"), Spent | None)
         return spent
 
     reserve_stdout()
-    with load(run, runs=url, node=node if url is None else None) as stored:
-        score = score_here(metrics) if config is None and all(map(is_built_in, metrics)) else score_in_workers
+    with load_run(run, url, node if url is None else None) as stored:
+        score = score_here(metrics) if node.app is None and all(map(is_built_in, metrics)) else score_in_workers
         result = stored.rescore_with(score, metrics, name=name).summary()
     if as_json:
         print_json({**result, "rescored_from": stored.run_id})

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.options import DashValueCommand, json_option, node_option, pairs_of
+from meshnode.cli.common.options import DashValueCommand, json_option, pairs_of
 from meshnode.cli.common.output import (
     CELL,
     brief,
@@ -22,9 +22,10 @@ from meshnode.cli.common.output import (
     print_value,
     print_waiting,
 )
-from meshnode.cli.connection.http_client import NodeTarget, get_lines, post
-from meshnode.cli.connection.temporary_node import seed_options
-from meshnode.core.host.node_registry import LocalNode
+from meshnode.cli.connection import http_client
+from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.http_client import get_lines, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import ConfigError, InvalidInput
 
 consistency_option = click.option(
@@ -39,12 +40,12 @@ metadata_option = click.option(
 
 
 def target_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add --node and --seed. A temporary client must use its mesh's state backend, or it would see other variables."""
+    """Add `mesh_options`. A temporary client must use its mesh's state backend, or it would see other variables."""
 
     @functools.wraps(command)
-    def checked(*, node: NodeTarget, **others: Any) -> None:
-        if isinstance(node, LocalNode):
-            backend = _get(node, "/health")["components"].get("variables", {})
+    def checked(*, node: MeshConnection, **others: Any) -> None:
+        if node.is_temporary:
+            backend = http_client.get(node.any_node(), "/health")["components"].get("variables", {})
             if backend.get("elsewhere"):
                 raise ConfigError(
                     f"the variables of {', '.join(backend['elsewhere'])} are not stored in {backend['home']}; "
@@ -52,7 +53,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
                 )
         command(node=node, **others)
 
-    return node_option(seed_options(checked))
+    return mesh_options(checked)
 
 
 @click.group("vars")
@@ -63,9 +64,9 @@ def variables() -> None:
 @variables.command("list")
 @target_options
 @json_option
-def list_(node: NodeTarget, as_json: bool) -> None:
+def list_(node: MeshConnection, as_json: bool) -> None:
     """List all variables."""
-    known = _get(node, "/variables")
+    known = http_client.get(node, "/variables")
     if as_json:
         print_json(known)
         return
@@ -91,9 +92,9 @@ def list_(node: NodeTarget, as_json: bool) -> None:
 @consistency_option
 @target_options
 @json_option
-def get(name: str, consistency: str, node: NodeTarget, as_json: bool) -> None:
+def get(name: str, consistency: str, node: MeshConnection, as_json: bool) -> None:
     """Print a variable's value."""
-    found = _get(node, f"/variables/{_quoted(name)}?consistency={consistency}")
+    found = http_client.get(node, f"/variables/{_quoted(name)}?consistency={consistency}")
     print_json(found) if as_json else print_value(_shown(found["value"]))
 
 
@@ -103,7 +104,7 @@ def get(name: str, consistency: str, node: NodeTarget, as_json: bool) -> None:
 @metadata_option
 @target_options
 @json_option
-def set_(name: str, value: str, metadata: tuple[str, ...], node: NodeTarget, as_json: bool) -> None:
+def set_(name: str, value: str, metadata: tuple[str, ...], node: MeshConnection, as_json: bool) -> None:
     """Change a variable's value."""
     done = _post(node, name, {"op": "set", "value": value, "metadata": _metadata(metadata)})
     if as_json:
@@ -119,7 +120,7 @@ def set_(name: str, value: str, metadata: tuple[str, ...], node: NodeTarget, as_
 @metadata_option
 @target_options
 @json_option
-def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: NodeTarget, as_json: bool) -> None:
+def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: MeshConnection, as_json: bool) -> None:
     """Change a value only if it is EXPECTED.
 
     Exit 1 if it is not.
@@ -146,7 +147,7 @@ def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: N
 @click.option("--after", metavar="VERSION", type=click.IntRange(0), help="Begin with the changes after this version.")
 @target_options
 @json_option
-def watch(name: str, after: int | None, node: NodeTarget, as_json: bool) -> None:
+def watch(name: str, after: int | None, node: MeshConnection, as_json: bool) -> None:
     """Print every change of a variable, in order.
 
     Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
@@ -162,9 +163,9 @@ def watch(name: str, after: int | None, node: NodeTarget, as_json: bool) -> None
 @click.argument("name")
 @target_options
 @json_option
-def history(name: str, node: NodeTarget, as_json: bool) -> None:
+def history(name: str, node: MeshConnection, as_json: bool) -> None:
     """Print the last changes of a variable, oldest first."""
-    changes = _get(node, f"/variables/{_quoted(name)}/history")
+    changes = http_client.get(node, f"/variables/{_quoted(name)}/history")
     if as_json:
         print_json(changes)
         return
@@ -192,7 +193,7 @@ def register(
     le: float | None,
     choices: str | None,
     description: str,
-    node: NodeTarget,
+    node: MeshConnection,
     as_json: bool,
 ) -> None:
     """Declare a variable for the whole mesh.
@@ -218,13 +219,13 @@ def register(
 @click.argument("name")
 @target_options
 @json_option
-def unregister(name: str, node: NodeTarget, as_json: bool) -> None:
+def unregister(name: str, node: MeshConnection, as_json: bool) -> None:
     """Remove a variable and its history.
 
     If an app declares it, the next node that starts with that app registers it again, with its initial value.
     """
     # The API ignores an unknown name, but on the command line it is probably a typo.
-    if not _get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:
+    if not http_client.get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:
         raise InvalidInput(f"variable {name!r} is declared by the app and not registered; there is nothing to remove")
     done = _post(node, name, {"op": "unregister"})
     print_json(done) if as_json else print_status(f"{name} is removed")
@@ -235,9 +236,9 @@ def unregister(name: str, node: NodeTarget, as_json: bool) -> None:
     "--to", "target", metavar="URL", help="The target backend: redis://HOST:6379/0, or a file containing the URL."
 )
 @click.option("--from", "source", metavar="URL", help="The source backend.")
-@node_option
+@mesh_options
 @json_option
-def copy(target: str | None, source: str | None, node: str | None, as_json: bool) -> None:
+def copy(target: str | None, source: str | None, node: MeshConnection, as_json: bool) -> None:
     """Copy all variables between state backends.
 
     The omitted side defaults to the node's backend. Declarations and values are copied; histories, versions and session
@@ -262,13 +263,7 @@ def copy(target: str | None, source: str | None, node: str | None, as_json: bool
         sys.exit(1)
 
 
-def _get(node: NodeTarget, path: str) -> Any:
-    from meshnode.cli.connection.http_client import get
-
-    return get(node, path)
-
-
-def _post(node: NodeTarget, name: str, body: dict[str, Any]) -> Any:
+def _post(node: MeshConnection, name: str, body: dict[str, Any]) -> Any:
     return post(node, f"/variables/{_quoted(name)}", body, timeout_s=20.0)
 
 

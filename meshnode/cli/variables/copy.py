@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import ConfigError, InvalidInput
 
 VariableDescription: TypeAlias = Mapping[str, Any]  # an entry from `Variables.describe`
@@ -56,13 +57,11 @@ def _copied(one: VariableDescription, before: Mapping[str, Any], destination: Co
 
 
 @contextmanager
-def at_node(node: str | None) -> Iterator[CopyBackend]:
+def at_node(node: MeshConnection) -> Iterator[CopyBackend]:
     """Open the backend of a running node."""
     from urllib.parse import quote
 
-    from meshnode.core.host.node_registry import find_any
-
-    found = find_any(node)
+    found = node.any_node()
 
     def read() -> list[dict[str, Any]]:
         known: list[dict[str, Any]] = get(found, "/variables")

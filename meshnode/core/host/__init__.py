@@ -1,6 +1,8 @@
 """Operating system facilities: files, directories, locks and local sockets.
 
 node_registry       lets the command line find local nodes
+node_client         the client of a node's HTTP API
+join_settings       how a client joins this machine's mesh
 user_directories    the user's home and state directories
 socket_directories  directories for worker sockets
 unix_socket         a framed Unix socket server for workers

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.host.user_directories import home
 from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
@@ -31,7 +32,7 @@ MIN_TOKEN = 20
 MAX_TOKEN = 16_384  # it must fit into the request headers
 SHARED_KEY_OFF = "off"
 CA_VARIABLE = "MESHNODE_TLS_CA_FILE"
-NO_NODE = "no node is running here; start one: meshnode start"
+NO_NODE = "no node is running here; run `meshnode up` or `meshnode join TOKEN`, or start one: meshnode start"
 
 
 class LocalNode(NamedTuple):
@@ -94,12 +95,14 @@ def running() -> list[LocalNode]:
 def find(wanted: str | None) -> LocalNode:
     """Resolve `--node`: a name, an id, HOST:HTTPPORT or a URL. None selects the only local node.
 
+    If nodes of several meshes run here, None considers only those of the saved mesh.
+
     Credentials for a remote node come from MESHNODE_TOKEN_FILE and MESHNODE_MODEL_KEY_FILE. Raises MeshError unless
     exactly one node matches.
     """
     nodes = running()
     if wanted is None:
-        matches = nodes
+        matches = _of_default_mesh(nodes)
     elif ":" in wanted:
         return _at_address(wanted, nodes)
     else:
@@ -118,9 +121,14 @@ def find(wanted: str | None) -> LocalNode:
 
 def find_any(wanted: str | None) -> LocalNode:
     """Pick a node for a mesh-wide request: any local node if all are in one mesh, otherwise as in `find`."""
-    nodes = running() if wanted is None else []
+    nodes = _of_default_mesh(running()) if wanted is None else []
     meshes = {node.mesh_id for node in nodes}
     return nodes[0] if len(meshes) == 1 and None not in meshes else find(wanted)
+
+
+def _of_default_mesh(nodes: list[LocalNode]) -> list[LocalNode]:
+    saved = load_saved_mesh() if len(nodes) > 1 else None
+    return [node for node in nodes if saved is not None and node.mesh_id == saved.mesh_id] or nodes
 
 
 def runtime_dir() -> Path:

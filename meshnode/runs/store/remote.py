@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import http.client
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import urlencode
 
 import msgspec
 
+from meshnode.core.host.node_client import error_from_json, read_json, request
 from meshnode.core.host.node_registry import LocalNode
-from meshnode.core.host.tls_client import start_tls
-from meshnode.errors import InvalidInput, UnknownMethod, Unreachable, error_of
+from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.runs.store.runs import MAX_INDEX, Checkpoint, Finished, Point, Run, RunReader, Scored
 
 T = TypeVar("T")
@@ -97,24 +95,14 @@ def read_records(store: RunReader, run: Run, params: Mapping[str, str]) -> Any:
 
 def http_query(node: LocalNode, path: str, params: Mapping[str, str]) -> bytes:
     """Send a run query to a node's HTTP port. Raises Unreachable or the node's error."""
-    headers = {"Authorization": f"Bearer {node.token}"} if node.token else {}
-    try:
-        with closing(http.client.HTTPConnection(node.http, timeout=TIMEOUT_S)) as connection:
-            connection.connect()
-            if node.tls:
-                connection.sock = start_tls(connection.sock, node, connection.host)
-            connection.request("GET", f"{path}?{urlencode(params, safe=',', errors='replace')}", headers=headers)
-            response = connection.getresponse()
-            body = response.read()
-        if response.status == 200 and "json" in response.getheader("content-type", ""):
-            return body
-        error = msgspec.json.decode(body)["error"]
-        code, message = error["code"], error["message"]
-    except (OSError, http.client.HTTPException, msgspec.DecodeError, LookupError, TypeError):
-        raise Unreachable(f"no node answers at {node.url}; check that it runs, its HTTP port and the scheme") from None
-    if response.status == 404:
-        raise UnknownMethod(f"the node at {node.url} is too old to serve stored runs; upgrade it")
-    raise error_of(code, message)
+    with request(
+        node, "GET", f"{path}?{urlencode(params, safe=',', errors='replace')}", timeout_s=TIMEOUT_S
+    ) as response:
+        if response.status == 404:
+            raise UnknownMethod(f"the node at {node.url} is too old to serve stored runs; upgrade it")
+        if response.status != 200 or "json" not in response.getheader("content-type", ""):
+            raise error_from_json(read_json(response), response.status)
+        return response.read()
 
 
 def _index(text: str) -> int:

@@ -80,9 +80,10 @@ async def roll_back_app(request: Request) -> Response:
 
 
 class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Optional body of POST /reload."""
+    """Optional body of POST /reload. `node` is a name or id (default: this node)."""
 
     all: bool = False
+    node: str | None = None
 
 
 async def reload_app(request: Request) -> Response:
@@ -94,7 +95,7 @@ async def reload_app(request: Request) -> Response:
     content = (await read_body(request, MAX_RELOAD_BYTES)).strip()
     body = decode_body(b"{}" if content in (b"", b"null") else content, ReloadBody, expected='{"all": true} or nothing')
     mesh = node.mesh
-    reloaded = await reload_all(mesh) if body.all else [await reload(mesh)]
+    reloaded = await reload_all(mesh) if body.all else [await reload(mesh, body.node)]
     versions = {one["node"]: one.get("version", "failed") for one in reloaded}
     audit("app.reload", target=", ".join(versions), versions=versions)
     return json_response({"reloaded": reloaded})

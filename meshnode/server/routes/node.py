@@ -20,6 +20,7 @@ from meshnode.server.prometheus import exporter
 from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
+from meshnode.server.status.node_reports import fetch_report, health_report
 
 MAX_CALL_BYTES = 16 * 1024 * 1024
 
@@ -52,9 +53,7 @@ async def check_readiness(request: Request) -> Response:
 
 async def get_health(request: Request) -> Response:
     """Return per-component and overall health. Always 200; use `/readyz` to route traffic."""
-    components = hide_secrets(node_of(request).health())  # errors may quote secrets
-    degraded = any(part.get("status") not in ("ok", "off") for part in components.values())
-    return json_response({"status": "degraded" if degraded else "ok", "components": components})
+    return json_response(health_report(node_of(request)))
 
 
 async def get_status(request: Request) -> Response:
@@ -65,6 +64,12 @@ async def get_status(request: Request) -> Response:
 async def list_tools(request: Request) -> Response:
     """This node's tools with their schemas, as `meshnode tools --json` prints them."""
     return json_response(node_of(request).tools())
+
+
+async def get_member_report(request: Request) -> Response:
+    """Return another member's /status, /health or /tools. It needs the token, as that member's reads may."""
+    member, report = request.path_params["member"], request.path_params["report"]
+    return Response(await fetch_report(node_of(request).mesh, member, report), media_type="application/json")
 
 
 async def get_config(request: Request) -> Response:
@@ -116,6 +121,7 @@ ROUTES = [
     Route("/health", get_health),
     Route("/status", get_status),
     Route("/tools", list_tools),
+    AccessRoute("admin", "/members/{member}/{report}", get_member_report),
     Route("/config", get_config),
     Route("/metrics", get_metrics),
     Route("/call", Cancellable(call_handler), methods=["POST"]),

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from channels.transport import ChannelName
-from meshnode.errors import MeshError
+from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Member, Mesh, Request
 
 TIMEOUT_S = 600.0  # loading may take a minute and restarts if the files change; a push also builds every program
@@ -33,9 +33,17 @@ class Reload(Request[Reloaded], array_like=True, frozen=True):
     reply: ClassVar[type[Reloaded]] = Reloaded
 
 
-async def reload(mesh: Mesh) -> dict[str, Any]:
-    """Reload this node's app and return {"node", "version", "programs"}. See `Reload` for errors."""
-    return await _reload(mesh, mesh.me)
+async def reload(mesh: Mesh, node: str | None = None) -> dict[str, Any]:
+    """Reload a node's app, by default this one's, and return {"node", "version", "programs"}.
+
+    node: a name or id. Raises Unreachable, and the errors of `Reload`.
+    """
+    if node is None:
+        return await _reload(mesh, mesh.me)
+    for member in mesh.members():
+        if member.state == "alive" and node in (member.name, member.node_id):
+            return await _reload(mesh, member)
+    raise Unreachable(f"no live member is named {node!r}; `meshnode members` lists them")
 
 
 async def reload_all(mesh: Mesh) -> list[dict[str, Any]]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import signal
 import sys
 from pathlib import Path
 
 import pytest
 
-from meshnode.core.host.node_registry import registered
+from meshnode.cli.commands import COMMANDS
+from meshnode.core.host.node_registry import NO_NODE, registered
 from meshnode.errors import AppError, RemoteError
 from meshnode.mesh import Member
 from meshnode.workers.deploy.reload import Reload, Reloaded
@@ -162,7 +164,7 @@ async def test_wrong_usage_is_one_line_and_exit_2(meshnode: CommandLine, argumen
 
 async def test_without_a_node_the_error_says_how_to_start_one(meshnode: CommandLine) -> None:
     outcome = await meshnode.run("members", "--json")
-    assert (outcome.code, outcome.error) == (1, "no node is running here; start one: meshnode start")
+    assert (outcome.code, outcome.error) == (1, NO_NODE)
 
 
 async def test_a_node_that_does_not_answer_is_named(meshnode: CommandLine) -> None:
@@ -338,8 +340,11 @@ async def test_doctor_reports_unreachable_addresses(meshnode: CommandLine) -> No
 async def test_help_lists_every_command(meshnode: CommandLine) -> None:
     outcome = await meshnode.run("--help")
     assert outcome.code == 0
-    for command in ("start", "leave", "members", "status", "health", "doctor", "config", "call", "programs", "eval"):
-        assert f"\n  {command} " in outcome.out
+    everyday = re.findall(r"^  ([a-z]+) ", outcome.out, re.MULTILINE)
+    assert {"submit", "eval", "members", "doctor"} <= set(everyday)
+    assert len(everyday) <= 15
+    assert "meshnode --help-all" in outcome.out
+    assert re.findall(r"^  ([a-z]+) ", (await meshnode.run("--help-all")).out, re.MULTILINE) == list(COMMANDS)
     assert (await meshnode.run()).code == 2
 
 

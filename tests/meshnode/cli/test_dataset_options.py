@@ -11,7 +11,7 @@ import pytest
 from meshnode.cli.common.dataset_options import precheck_files
 from meshnode.cli.common.file_options import FILE, read_object
 from meshnode.cli.common.output_files import check_outputs, write_result
-from meshnode.cli.connection.temporary_node import temporary_node_config
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
@@ -91,13 +91,13 @@ async def test_a_client_uses_the_key_of_a_local_member(
     seed = str(node.ready["gossip"])
     values = {"key_file": str(tmp_path / "mesh.key"), "bind": "0.0.0.0", "gossip_transport": "udp", "insecure": 0}
     monkeypatch.setattr(
-        "meshnode.cli.connection.temporary_node.get", lambda node, path: {"values": values} if path == "/config" else []
+        "meshnode.core.host.join_settings.get_json", lambda node, path: {"values": values} if path == "/config" else []
     )
-    joined = await asyncio.to_thread(temporary_node_config, None, (seed,), None)
+    joined = await asyncio.to_thread(MeshConnection(seeds=(seed,)).client_config)
     assert (joined.key_file, joined.bind, joined.role) == (tmp_path / "mesh.key", "0.0.0.0", "client")
-    own = await asyncio.to_thread(temporary_node_config, None, (seed,), tmp_path / "own.key")
+    own = await asyncio.to_thread(MeshConnection(seeds=(seed,), key_file=tmp_path / "own.key").client_config)
     assert own.key_file == tmp_path / "own.key"
-    alone = await asyncio.to_thread(temporary_node_config, None, (), None)
+    alone = await asyncio.to_thread(MeshConnection().standalone_config)
     assert (alone.key_file, alone.role) == (None, "node")
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from meshnode.cli.connection import http_client
+from meshnode.core.host import node_client
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable
 
@@ -31,12 +32,12 @@ def gossip() -> Iterator[int]:
 
 def test_a_local_gossip_address_suggests_the_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
     address = f"127.0.0.1:{gossip}"
-    monkeypatch.setattr(http_client, "running", lambda: [LocalNode("127.0.0.1:7705", name="beta", gossip=address)])
+    monkeypatch.setattr(node_client, "running", lambda: [LocalNode("127.0.0.1:7705", name="beta", gossip=address)])
     with pytest.raises(Unreachable, match=f"^{address} is beta's gossip address.*--node 127.0.0.1:7705$"):
         http_client.get(LocalNode(address), "/status")
 
 
 def test_a_remote_gossip_address_suggests_the_default_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_client, "running", list)
+    monkeypatch.setattr(node_client, "running", list)
     with pytest.raises(Unreachable, match=f"without an HTTP response; .* usually at 127.0.0.1:{gossip + 5};"):
         http_client.get(LocalNode(f"127.0.0.1:{gossip}"), "/status")

@@ -33,7 +33,7 @@ RULES = {
     """,
     ("session", "POST"): "/sign-in /sign-out",
     ("program", "POST"): "/programs/{name}",
-    ("admin", "GET"): "/backup /models/keys",
+    ("admin", "GET"): "/backup /members/{member}/{report} /models/keys",
     ("admin", "POST"): """
         /advice /app/push /app/rollback /call /demos /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload

@@ -1,0 +1,165 @@
+"""Decides how a command reaches its mesh. The first of these applies:
+
+--node                   that node's HTTP API
+--seed                   a temporary client, which joins through the seed
+a node on this machine   its HTTP API; among several, those of the saved mesh
+the saved mesh           a temporary client, because this machine's node is stopped
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from meshnode.cli.common.output import print_status
+from meshnode.core.host import join_settings
+from meshnode.core.host.node_registry import LocalNode, find, find_any, running
+from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.errors import JoinError, MeshError, Unreachable
+from meshnode.recovery import Reason
+
+if TYPE_CHECKING:
+    from meshnode.core.config.node import Config
+
+OPTIONAL_JOIN_TIMEOUT_S = 10.0  # for a command that can do without the mesh
+
+
+@dataclass
+class MeshConnection:
+    """The connection flags of a command. Nothing is contacted until a method needs it, and `close` undoes that.
+
+    app: run programs in this process. no_mesh: ignore local nodes and the saved mesh.
+    """
+
+    node: str | None = None
+    seeds: tuple[str, ...] = ()
+    key_file: Path | None = None
+    app: str | None = None
+    no_mesh: bool = False
+    _client: LocalNode | MeshError | None = field(default=None, init=False)
+    _stack: ExitStack = field(default_factory=ExitStack, init=False)
+
+    def close(self) -> None:
+        """Stop the temporary client, if one was started."""
+        self._stack.close()
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether a flag names the mesh."""
+        return self.node is not None or bool(self.seeds)
+
+    @cached_property
+    def is_temporary(self) -> bool:
+        """Whether the mesh is reached through a temporary client, which ends with the command."""
+        return bool(self.seeds) or (self.node is None and not running() and load_saved_mesh() is not None)
+
+    @property
+    def is_in_process(self) -> bool:
+        """Whether evaluations are coordinated by a node in this process instead of a running one."""
+        return self.app is not None or self.is_temporary
+
+    def flags(self) -> list[str]:
+        """Return the flags with which another command reaches the same mesh."""
+        if not self.seeds:
+            return [] if self.node is None else ["--node", self.node]
+        return ["--seed", self.seeds[0], *([] if self.key_file is None else ["--mesh-key", str(self.key_file)])]
+
+    def any_node(self) -> LocalNode:
+        """Return a node for a mesh-wide request. Raises MeshError."""
+        return self._temporary_client() if self.is_temporary else find_any(self.node)
+
+    def own_node(self) -> LocalNode:
+        """Return the node for a request that only it can serve: the named or local one, or the seed if it is local."""
+        if not self.is_temporary:
+            return find(self.node)
+        if not self.seeds:
+            raise MeshError("this machine's node is stopped; start it: meshnode up", reason=Reason.NO_LOCAL_NODE)
+        if (local := join_settings.local_node_at(self.seeds)) is None:
+            raise MeshError(
+                f"this command needs the HTTP port of the node at {self.seeds[0]}; run it on that machine, or use "
+                "--node HOST:HTTPPORT"
+            )
+        return local
+
+    def route_to(self, host: str | None) -> tuple[LocalNode, str | None]:
+        """Return the node to contact about one host, and that host's name unless it is the contacted node.
+
+        host: the value of --on. It defaults to the named or local node, or to the seed of a temporary client.
+        """
+        if host is not None:
+            return self.any_node(), host
+        if not self.is_temporary:
+            return self.own_node(), None
+        client = self.any_node()
+        if (host := join_settings.member_at(client, self._mesh_settings["seeds"])) is None:
+            raise MeshError("no member has the seed's address; choose one from `meshnode members` with --on HOST")
+        return client, host
+
+    def saved_mesh_node(self) -> LocalNode | None:
+        """Return a node of the saved mesh, for a command that can do without it. Warns if it is unreachable."""
+        if (saved := load_saved_mesh()) is None:
+            return None
+        if not self.is_temporary:
+            return next((node for node in running() if node.mesh_id == saved.mesh_id), None)
+        try:
+            return self._temporary_client(join_timeout_s=OPTIONAL_JOIN_TIMEOUT_S)
+        except (JoinError, Unreachable) as error:
+            print_status(f"warning: continuing without the mesh: {error}")
+            return None
+
+    def client_config(self) -> Config:
+        """Configure a temporary client of the mesh. Raises MeshError if there is no mesh to join."""
+        return self._config(self._mesh_settings)
+
+    def standalone_config(self) -> Config:
+        """Configure a temporary node whose only seeds are those of the environment or the configuration file."""
+        return self._config({})
+
+    def optional_mesh_config(self, *, use_local_nodes: bool) -> Config:
+        """Configure a temporary node that is a client if there is a mesh to join, and standalone otherwise."""
+        if self.no_mesh:
+            return self.standalone_config()
+        if self.is_explicit or (use_local_nodes and running()):
+            return self.client_config()
+        standalone = self.standalone_config()
+        if standalone.seeds or (saved := join_settings.settings_for_saved_mesh()) is None:
+            return standalone
+        if not saved["seeds"]:
+            print_status(f"warning: continuing without the mesh: {join_settings.NODE_STOPPED}")
+            return standalone
+        return self._config(saved)
+
+    @cached_property
+    def _mesh_settings(self) -> dict[str, Any]:
+        if self.seeds:
+            return {"seeds": self.seeds}
+        if not self.is_temporary:
+            return join_settings.settings_for_node(find_any(self.node))
+        saved = join_settings.settings_for_saved_mesh()
+        if saved is None or not saved["seeds"]:
+            raise Unreachable(join_settings.NODE_STOPPED)
+        return saved
+
+    def _config(self, mesh: dict[str, Any], *, http: bool = False) -> Config:
+        from meshnode.cli.connection.temporary_node import temporary_node_config
+
+        # A key that was found with the seeds belongs to them, whatever the environment says.
+        given = {"seeds": mesh.get("seeds"), "key_file": self.key_file or mesh.get("key_file")}
+        given |= {"http": True} if http else {"app": self.app}
+        return temporary_node_config(given, mesh)
+
+    def _temporary_client(self, **defaults: Any) -> LocalNode:
+        from meshnode.cli.connection.temporary_node import serve_temporary_node
+
+        if self._client is None:
+            try:
+                config = self._config({**self._mesh_settings, **defaults}, http=True)
+                self._client = self._stack.enter_context(serve_temporary_node(config))
+            except MeshError as error:
+                self._client = error  # a later request must not wait for the same failure again
+        if isinstance(self._client, MeshError):
+            raise self._client
+        return self._client

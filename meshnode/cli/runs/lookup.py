@@ -1,0 +1,46 @@
+"""Finds stored runs: in a given store, in a given mesh, or by default on this machine and in its saved mesh."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from meshnode.cli.common.output import print_status
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.errors import InvalidInput, Unreachable
+
+if TYPE_CHECKING:
+    from meshnode.runs import KeptRun
+    from meshnode.runs.store.runs import Run
+
+
+def load_run(run: str, url: str | None, node: MeshConnection | None) -> KeptRun:
+    """Load a run by id or name, or the newest. url: the value of --runs. Raises as `meshnode.runs.load` does."""
+    from meshnode.runs import load
+
+    if node is not None and node.is_explicit:
+        return load(run, runs=url, node=node.any_node())
+    # `load` itself searches the meshes of running nodes, but it cannot find a temporary client.
+    if url is not None or node is None or not node.is_temporary or (client := node.saved_mesh_node()) is None:
+        return load(run, runs=url)
+    try:
+        return load(run, node=client)
+    except InvalidInput:
+        return load(run)  # a run of this machine from before it joined
+
+
+def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
+    """Return the newest runs. url: the value of --runs."""
+    from meshnode.runs import newest
+
+    if node.is_explicit:
+        return newest(limit, runs=url, node=node.any_node())
+    found = newest(limit, runs=url)
+    if url is None and (member := node.saved_mesh_node()) is not None:
+        try:
+            found += newest(limit, node=member)
+        except Unreachable as error:
+            print_status(f"warning: continuing without the mesh: {error}")
+        # The mesh's record of a run replaces this machine's copy.
+        found = sorted({run.run_id: run for run in found}.values(), key=attrgetter("created"), reverse=True)
+    return found[:limit]

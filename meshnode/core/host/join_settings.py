@@ -1,0 +1,106 @@
+"""Finds the `Config` arguments with which a client joins a mesh that this machine already belongs to."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+from meshnode.core.addresses import join_address, split_address
+from meshnode.core.host.node_client import get_json
+from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.system_info import working_directory
+from meshnode.errors import MeshError
+
+NODE_STOPPED = "this machine's node is stopped, and its mesh has no other node to contact; start it: meshnode up"
+#: Settings that a client copies from a member on the same machine.
+_SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport", "direct_links")
+
+
+def settings_for_saved_mesh() -> dict[str, Any] | None:
+    """Return the settings for the saved mesh, or None if there is none. Raises ConfigError.
+
+    "seeds" is empty if no member can be contacted; see `NODE_STOPPED`.
+    """
+    if (saved := load_saved_mesh()) is None:
+        return None
+    mesh_id = saved.mesh_id
+    for node in running():
+        # A node in this process may be waiting for this very thread.
+        if node.mesh_id == mesh_id and node.pid != os.getpid():
+            try:
+                return settings_for_node(node)
+            except MeshError:
+                continue  # the node is stopping or busy
+    return saved.client_settings()
+
+
+def settings_for_node(node: LocalNode) -> dict[str, Any]:
+    """Return the settings for the mesh of a local or remote node. Raises MeshError if it does not respond."""
+    node_id = node.node_id or get_json(node, "/status")["node_id"]
+    members = get_json(node, "/members")
+    member = next(one for one in members if one["node_id"] == node_id)
+    seeds: tuple[str, ...] = (node.gossip or member["address"],)
+    if member.get("outbound_only"):  # it accepts no connections, so join where it did
+        relays = (part.get("relay") for part in get_json(node, "/health")["components"].values())
+        given = get_json(node, "/config")["values"]["seeds"]
+        seeds = tuple(dict.fromkeys([*(relay for relay in relays if isinstance(relay, str)), *given]))
+    return {**(settings_for_seeds(seeds) if node.pid is None else _shared_settings(node)), "seeds": seeds}
+
+
+def settings_for_seeds(seeds: Sequence[str]) -> dict[str, Any]:
+    """Return the other settings for these seeds, if they belong to the mesh of a local node or to the saved mesh."""
+    nodes, saved = running(), load_saved_mesh()
+    if not nodes and saved is None:
+        return {}
+    addresses = {address for seed in seeds for address in _addresses_of(seed)}
+    for node in nodes:
+        try:
+            if node.gossip in addresses or any(one["address"] in addresses for one in get_json(node, "/members")):
+                return _shared_settings(node)
+        except MeshError:
+            continue  # the node is stopping or busy
+    settings = {} if saved is None else saved.client_settings()
+    return {} if addresses.isdisjoint(settings.pop("seeds", ())) else settings
+
+
+def local_node_at(seeds: Sequence[str]) -> LocalNode | None:
+    """Return the local node whose gossip address is the first seed, if any."""
+    return next((node for node in running() if node.gossip in _addresses_of(seeds[0])), None)
+
+
+def member_at(node: LocalNode, seeds: Sequence[str]) -> str | None:
+    """Return the name of the live member at the first seed that has one. node: any member of the mesh.
+
+    A forwarded port is no member's address, but in a mesh of one node it can only lead to that node.
+    """
+    members = [one for one in get_json(node, "/members") if one["state"] == "alive"]
+    found = [one for seed in seeds for one in members if one["address"] in _addresses_of(seed)]
+    if not found and len(servers := [one for one in members if one["role"] == "node"]) == 1:
+        found = servers
+    return found[0]["name"] if found else None
+
+
+def resolve_node_path(file: str | None, node: LocalNode) -> str | None:
+    """Resolve a path against a local node's working directory."""
+    if file is None or node.pid is None or os.path.isabs(file):
+        return file
+    return os.path.join(working_directory(node.pid) or "", file)
+
+
+def _shared_settings(node: LocalNode) -> dict[str, Any]:
+    values = get_json(node, "/config")["values"]
+    values["key_file"] = resolve_node_path(values.get("key_file"), node)
+    return {name: values[name] for name in _SHARED if values.get(name)}
+
+
+def _addresses_of(seed: str) -> set[str]:
+    """Return a seed as written and as the numeric addresses that members advertise."""
+    host, port = split_address(seed)
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+    except OSError:
+        return {seed}  # the join will report the error
+    return {seed, *(join_address(str(info[4][0]), port) for info in found)}
