@@ -48,6 +48,8 @@ LossRule: TypeAlias = Literal["refuse", "retry", "oldest", "newest"]
 
 KIB = 1024
 MIB = 1024 * KIB
+#: Timeouts that cannot observe the progress of a message allow for a link this slow (200 kbit/s).
+SLOWEST_BYTES_PER_S = 25_000
 
 
 class ChannelSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,8 +59,8 @@ class ChannelSpec(msgspec.Struct, frozen=True, kw_only=True):
     queue_messages, queue_bytes: per-peer queue limits, above which the loss rule applies.
     in_flight: outstanding requests per peer and direction, above which `Overloaded` is raised.
     body_bytes: maximum body size.
-    chunk_from: larger bodies are sent in chunks of `chunk_bytes` (0: never).
-    chunk_window: chunks in flight per peer; grows on high-latency links (`channels.chunks.ChunkWindow`).
+    chunk_from: larger bodies are sent in chunks of up to `chunk_bytes` (0: never).
+    chunk_window: chunks in flight per peer; grows on high-latency links (`channels.chunk_pacing`).
     packet_bytes: batch size limit, which bounds how long one decode blocks the event loop.
     drain, drain_s: packet and time limits per socket wake-up. The time limit also applies to sends to one peer.
     wire_packets: ZeroMQ's high-water mark per peer and direction. Small where stale data is worse than lost data.
@@ -110,7 +112,10 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     connect_s: connect timeout, after which queued requests fail with `Unreachable`.
     handshake_s: the timeout once TCP has connected. Longer, because reconnecting would only burden a slow peer.
     idle_s: idle timeout; a quarter of this for a briefly used link. Links reopen on next use.
-    heartbeat_s: heartbeat interval. A link is down after three missed heartbeats.
+    heartbeat_s: heartbeat interval. A link is down once TCP has acknowledged nothing for three intervals (on Linux), or
+        no whole packet has arrived for fifteen, which leaves time for a large packet on a slow link.
+    extensible: prefixes of the commands whose timeout excludes the time that a chunked request or response takes, for
+        as long as the transfer makes progress.
     retry_s, retry_max_s: initial and maximum retransmission backoff.
     refresh_s: interval for resending subscriptions, so that a restarted publisher learns them.
     housekeeping_s: interval for checking idle links and subscriptions.
@@ -124,6 +129,7 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     retry_max_s: float = 2.0
     refresh_s: float = 2.0
     housekeeping_s: float = 1.0
+    extensible: tuple[str, ...] = ()
 
 
 INFERENCE = ChannelSpec(
@@ -138,7 +144,9 @@ INFERENCE = ChannelSpec(
     drain_s=0.0001,
     nice=8,
 )
-COORDINATION = ChannelSpec(name="coordination", port_offset=2, loss_rule="retry", drain=128, slice_s=0.0001)
+COORDINATION = ChannelSpec(
+    name="coordination", port_offset=2, loss_rule="retry", packet_bytes=16 * KIB, drain=128, slice_s=0.0001
+)
 TELEMETRY = ChannelSpec(
     name="telemetry",
     port_offset=3,

@@ -21,8 +21,9 @@ from consensus.raft.messages import (
     SnapshotChunk,
     Vote,
 )
+from consensus.raft.progress import Progress
 from consensus.raft.roles import become_follower, is_sticky
-from consensus.raft.state import State
+from consensus.raft.state import Leadership, State
 
 _FROM_LEADER = (Append, SnapshotChunk, ReadIndexReply)
 
@@ -48,6 +49,11 @@ def admits(state: State, source: str, message: Message) -> bool:
         state.last_contact_at = state.now
         send(state, source, AppendReject(state.term, message.prev_index, 0, 0, message.round, state.life))
     return False
+
+
+def lineage_for(state: State, leadership: Leadership, peer: Progress) -> Lineage | None:
+    """Return the lineage for a follower to check, until it has this leader's first entry."""
+    return state.lineage if peer.match_index < leadership.first_index and state.instance else None
 
 
 def learn_epoch(state: State, epoch: int) -> None:

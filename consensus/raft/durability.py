@@ -64,6 +64,7 @@ def complete_writes(state: State, number: int) -> None:
     assert durability.durable_number < number <= durability.number, "the write must be pending"
     durability.durable_number = number
     durability.hard_state_is_durable = durability.hard_state_number <= number
+    durability.latency_ticks = max(durability.stalled_ticks(state.now), durability.latency_ticks * 7 // 8)
     while durability.writes and durability.writes[0].number <= number:
         durability.durable_index = durability.writes.popleft().last_index
     while durability.held and durability.held[0].after <= number:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
-
 from consensus.raft import deferred_followers, membership, reads, replication
 from consensus.raft import transfer as handover
 from consensus.raft.durability import persist_hard_state, send
@@ -13,12 +11,12 @@ from consensus.raft.roles import (
     become_follower,
     clear_role_state,
     failure_timeout_ticks,
-    is_disk_stalled,
     is_sticky,
     is_voter,
     leader_timeout_ticks,
     may_campaign,
     note_lateness,
+    note_slowness,
     reset_countdown,
 )
 from consensus.raft.state import Leadership, State
@@ -27,7 +25,6 @@ RIVAL_TICKS = 3
 TURN_TICKS = 2
 #: Sleep interval of a non-voter without a leader, which can only wait for messages.
 OUTSIDE_TICKS = 500
-_contact_at = attrgetter("contact_at")
 
 
 def tick(state: State, elapsed: int) -> None:
@@ -37,14 +34,19 @@ def tick(state: State, elapsed: int) -> None:
     if state.leadership is not None:
         _tick_leader(state, state.leadership)
         return
+    if state.leader is None and not state.durability.hard_state_is_durable:
+        return  # the election is waiting for this node's own disk
     # After a stall a heartbeat may be waiting in the inbox, so count only the planned sleep.
     state.countdown -= min(elapsed, state.rest)
-    if state.countdown <= 0:
+    if state.countdown + state.grace_ticks <= 0:
         reset_countdown(state)
-        if may_campaign(state):
-            start_pre_vote(state)
-        else:
+        if not may_campaign(state):
             become_follower(state, state.term, None)  # forget the silent leader
+        elif state.role is Role.CANDIDATE and not state.refusals:
+            # The voters are slow or unreachable. A new term would discard the votes that are on their way.
+            _broadcast(state, Vote(state.term, state.log.last_index, state.log.last_term))
+        else:
+            start_pre_vote(state)
     elif state.role is Role.PRE_CANDIDATE and (_is_early(state) or _is_time_to_retry(state)):
         _request_pre_votes(state)  # a rejecting voter's lease or rival campaign may have ended
     elif state.forwarded_reads and state.now % state.settings.retry_ticks == 0:
@@ -67,7 +69,7 @@ def lost(state: State, node: str) -> None:
     """
     if state.role is not Role.FOLLOWER or state.leader != node:
         return
-    state.is_leader_link_lost = True
+    state.is_leader_link_lost, state.grace_ticks = True, 0
     due = state.last_contact_at + leader_timeout_ticks(state) + 1 + _stagger_ticks(state, node)
     state.countdown = min(state.countdown, max(1, due - state.now))
 
@@ -106,7 +108,7 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
     since = leadership.holding_since
     if since is not None and state.now - since >= state.settings.reserve_ticks:
         deferred_followers.spread(state)
-    if is_disk_stalled(state):
+    if handover.is_disk_outpaced(state):
         handover.resign(state)
     elif _has_lost_quorum(state, leadership):
         become_follower(state, state.term, None)
@@ -125,7 +127,7 @@ def _has_lost_quorum(state: State, leadership: Leadership) -> bool:
     A leader that was stalled itself first waits for a new heartbeat round, unless the stall was long.
     """
     settings = state.settings
-    last_contact_at = replication.reached(state, state.now, _contact_at)
+    last_contact_at = replication.reached(state, state.now, lambda peer: peer.contact_at + peer.grace_ticks)
     silent, timeout = state.now - last_contact_at, failure_timeout_ticks(state)
     if silent <= timeout:
         return False
@@ -147,7 +149,7 @@ def start_pre_vote(state: State) -> None:
 def start_election(state: State, *, transfer: bool = False) -> None:
     """Start a new term and request votes. The node's own vote counts once it is durable."""
     clear_role_state(state)
-    state.role = Role.CANDIDATE
+    state.role, state.election_at = Role.CANDIDATE, state.now
     persist_hard_state(state, state.term + 1, state.id)
     reset_countdown(state)
     _broadcast(state, Vote(state.term, state.log.last_index, state.log.last_term, transfer))
@@ -175,9 +177,11 @@ def receive_pre_vote(state: State, source: str, message: PreVote) -> None:
 def outranks(state: State, source: str, message: PreVote) -> bool:
     """Whether this node has just started a competing pre-vote and outranks the sender.
 
-    This tie-break prevents split votes. It applies only briefly, because this node may be unable to win.
+    This tie-break prevents split votes. This node may be unable to win, so it applies only briefly, or on a slow link
+    until the sender has responded.
     """
-    is_rival = state.role is Role.PRE_CANDIDATE and state.now - state.pre_vote_at < RIVAL_TICKS
+    is_awaited = source in state.configuration.deciders and source not in state.responders
+    is_rival = state.role is Role.PRE_CANDIDATE and (is_awaited or state.now - state.pre_vote_at < RIVAL_TICKS)
     log = state.log
     return is_rival and (log.last_term, log.last_index, state.id) > (message.last_term, message.last_index, source)
 
@@ -197,13 +201,20 @@ def receive_vote(state: State, source: str, message: Vote) -> None:
 
 def receive_pre_vote_reply(state: State, source: str, message: PreVoteReply) -> None:
     """Count a response to the current pre-vote."""
+    state.responders.add(source)
     if state.role is Role.PRE_CANDIDATE and message.term == state.term + (1 if message.granted else 0):
         (state.votes if message.granted else state.refusals).add((source, message.life))
         _count(state)
 
 
 def receive_vote_reply(state: State, source: str, message: VoteReply) -> None:
-    """Count a response in the current election. Only configured voters contribute to the majority."""
+    """Count a response in the current election. Only configured voters contribute to the majority.
+
+    Its delay covers the link and both disks, and lengthens the timeouts of this node as a candidate or leader.
+    """
+    if state.vote == state.id and state.leader is None:
+        note_slowness(state, state.now - state.election_at)
+        state.countdown = max(state.countdown, state.election_at + failure_timeout_ticks(state) - state.now)
     if state.role is Role.CANDIDATE and message.term == state.term:
         (state.votes if message.granted else state.refusals).add((source, message.life))
         _count(state)

@@ -28,6 +28,7 @@ def follow(state: State, source: str) -> None:
     """Record contact from this term's leader and reset the election timer."""
     if state.role is Role.LEADER or state.leader not in (None, source):
         raise ProtocolViolation(source, f"claims to lead term {state.term}, in which {state.leader} was elected")
+    state.grace_ticks = 0
     if state.leader is None or state.role is not Role.FOLLOWER:
         become_follower(state, state.term, source)
     elif state.last_contact_at == state.now and not state.is_leader_link_lost:
@@ -46,6 +47,8 @@ def receive_append(state: State, source: str, message: Append) -> None:
         send(state, source, AppendReject(state.term, message.prev_index, 0, 0, 0, state.life))
         return
     follow(state, source)
+    if message.next_bytes:
+        state.grace_ticks = state.settings.transfer_ticks(message.next_bytes)
     is_new_round = message.round > state.acked_round
     if is_new_round:
         state.acked_round = message.round

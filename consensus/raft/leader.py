@@ -125,6 +125,8 @@ def _record_response(state: State, source: str, message: AppendReply | AppendRej
             state.out.append(LostLog(source))
     if message.round > peer.round:
         peer.round = message.round
+        if message.round > peer.grace_round:
+            peer.grace_ticks = 0
         began = leadership.rounds_begun  # recent rounds only; the oldest gives a lower bound on the delay
         peer.confirmed_at = began.get(message.round, peer.confirmed_at)
         note_slowness(state, state.now - began.get(message.round, next(iter(began.values()))))

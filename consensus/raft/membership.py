@@ -61,7 +61,7 @@ def watch_members(state: State) -> None:
     settings = state.settings
     wanted = frozenset[str]().union(*(each.members for each in state.history.from_index(state.commit_index)))
     for node in sorted(wanted - leadership.progress.keys() - {state.id}):
-        window = AppendWindow(settings.window_messages, settings.window_bytes)
+        window = AppendWindow(settings)
         leadership.progress[node] = Progress(state.log.last_index + 1, window, contact_at=state.now)
     for node in sorted(leadership.progress.keys() - wanted):
         replication.send_commit_index(state, node, leadership.progress.pop(node))

@@ -88,6 +88,7 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=4, repr_omit_defa
 
     With no entries and a new `round`, it is a heartbeat, whose reply confirms reads and leases. With neither, it only
     announces `commit_index` and gets no reply unless rejected. For `instance` and `lineage`, see `divergence`.
+    For `next_bytes`, see `large_messages`.
     """
 
     term: Natural
@@ -98,6 +99,7 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=4, repr_omit_defa
     entries: list[Entry]
     instance: Natural = 0
     lineage: Lineage | None = None
+    next_bytes: Natural = 0
 
 
 class AppendReply(msgspec.Struct, array_like=True, frozen=True, tag=5, repr_omit_defaults=True):

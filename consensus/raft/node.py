@@ -40,7 +40,7 @@ Roles
           |  +--------------------------------+   +-------------------------+    |                       |
           +----------------------------------------------------------------------+-----------------------+
                       a higher term, a leader of this term; a leader also when it hears no majority
-                      for an election timeout (check-quorum), or its disk makes no progress
+                      for an election timeout (check-quorum), or its disk falls behind another voter's
 
 Time is divided into terms, each with at most one leader. A node that sees a higher term becomes a follower.
 
@@ -48,6 +48,10 @@ Time is divided into terms, each with at most one leader. A node that sees a hig
 so a partitioned node can rejoin without disruption. A node rejects votes and pre-votes for one election timeout after
 leader contact, which makes leader leases possible. If its link to the leader breaks (`lost`), it campaigns as soon as
 the lease must have expired.
+
+**Slow is not dead.** The election timer stops while a node's own vote is being written, and a candidate that nobody has
+refused keeps its term however long the votes take. Timeouts grow with the measured delay of heartbeats and votes (see
+`roles`) and while a large message is in transit (see `large_messages`). Leases and stickiness never change.
 
 **Vote rule (§5.4.1).** A voter refuses a candidate whose log is less up to date than its own: the later last term
 wins, then the longer log. A committed entry is on a majority and a winner needs a majority, so some voter has the

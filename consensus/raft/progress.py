@@ -17,9 +17,12 @@ from dataclasses import dataclass
 from enum import Enum
 
 from consensus.raft.messages import Snapshot
+from consensus.raft.settings import Settings
 
 #: Before any tick, index or round.
 NEVER = -(1 << 62)
+#: An acknowledgement within this many election timeouts is prompt.
+PROMPT_TIMEOUTS = 3
 
 
 class Mode(Enum):
@@ -31,31 +34,41 @@ class Mode(Enum):
 
 
 class AppendWindow:
-    """The last indexes and sizes of Appends in flight. The final message may overshoot the byte limit."""
+    """The last indexes and sizes of Appends in flight. The final message may overshoot the byte limit.
 
-    __slots__ = ("_bytes", "_sent", "is_full", "limit_bytes", "limit_messages")
+    That limit starts at one full Append. It doubles while a full window is acknowledged promptly and halves otherwise,
+    so that heartbeats never queue behind more than a few seconds of entries.
+    """
 
-    def __init__(self, limit_messages: int, limit_bytes: int) -> None:
-        self.limit_messages = limit_messages
-        self.limit_bytes = limit_bytes
-        self._sent: deque[tuple[int, int]] = deque()
+    __slots__ = ("_bytes", "_limit_bytes", "_min_bytes", "_sent", "_settings", "is_full")
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._limit_bytes = self._min_bytes = min(settings.max_append_bytes, settings.window_bytes)
+        self._sent: deque[tuple[int, int, int]] = deque()  # last index, size, tick
         self._bytes = 0
         self.is_full = False  # whether nothing more may be sent now
 
     def __len__(self) -> int:
         return len(self._sent)
 
-    def add(self, last_index: int, size: int) -> None:
+    def add(self, last_index: int, size: int, now: int) -> None:
         """Record a sent Append that ends at `last_index`."""
-        self._sent.append((last_index, size))
+        self._sent.append((last_index, size, now))
         self._bytes += size
-        self.is_full = len(self._sent) >= self.limit_messages or self._bytes >= self.limit_bytes
+        self.is_full = len(self._sent) >= self._settings.window_messages or self._bytes >= self._limit_bytes
 
-    def acknowledge(self, match_index: int) -> None:
+    def acknowledge(self, match_index: int, now: int) -> None:
         """Release the Appends acknowledged up to `match_index`."""
+        settings = self._settings
         while self._sent and self._sent[0][0] <= match_index:
-            self._bytes -= self._sent.popleft()[1]
-            self.is_full = len(self._sent) >= self.limit_messages or self._bytes >= self.limit_bytes
+            _, size, sent_at = self._sent.popleft()
+            if now - sent_at > PROMPT_TIMEOUTS * settings.election_timeout_ticks:
+                self._limit_bytes = max(self._min_bytes, self._limit_bytes // 2)
+            elif self._bytes >= self._limit_bytes:
+                self._limit_bytes = min(settings.window_bytes, self._limit_bytes * 2)
+            self._bytes -= size
+            self.is_full = len(self._sent) >= settings.window_messages or self._bytes >= self._limit_bytes
 
     def clear(self) -> None:
         """Forget all Appends in flight, before probing the follower again."""
@@ -71,6 +84,7 @@ class SnapshotTransfer:
     snapshot: Snapshot
     requested_at: int
     offset: int = 0
+    round: int = 0  # the heartbeat round in which the current chunk was sent
 
 
 @dataclass(slots=True)
@@ -88,11 +102,13 @@ class Progress:
     matched_round: int = 0  # the round in which it acknowledged match_index
     confirmed_at: int = NEVER  # when `round` started, for leases
     commit_sent: int = 0  # the last commit index sent to it
+    grace_ticks: int = 0  # added to `contact_at` until it answers a round after `grace_round`; see `large_messages`
+    grace_round: int = 0
     stream: SnapshotTransfer | None = None  # in SNAPSHOT
 
     def advance(self, match_index: int, acked_round: int) -> bool:
         """Record an acknowledgement, possibly late or duplicated. Returns whether match_index advanced."""
-        self.window.acknowledge(match_index)
+        self.window.acknowledge(match_index, self.contact_at)
         if match_index <= self.match_index:
             return False
         self.match_index, self.matched_round = match_index, acked_round

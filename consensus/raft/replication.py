@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable
 from consensus.errors import NotLeader
 from consensus.raft import snapshots
 from consensus.raft.configuration import Voter, middle, voters_in
+from consensus.raft.divergence import lineage_for
 from consensus.raft.durability import persist_entries, send
-from consensus.raft.lineage import Lineage
+from consensus.raft.large_messages import announce_size
 from consensus.raft.messages import Append, Entry
 from consensus.raft.progress import NEVER, Mode, Progress
 from consensus.raft.roles import failure_timeout_ticks
@@ -79,11 +80,12 @@ def send_entries(state: State, node: str, peer: Progress) -> None:
         if size > settings.max_append_bytes or last - first >= settings.max_append_entries:
             last = log.fitting(first, settings.max_append_bytes, settings.max_append_entries)
             size -= log.bytes_after(last)
+        announce_size(state, leadership, node, peer, size)
         _send_append(state, leadership, node, peer, first, last)
         if peer.mode is Mode.PROBE:
             peer.is_probing = True
             return
-        peer.window.add(last, size)
+        peer.window.add(last, size, state.now)
         peer.next_index = last + 1
 
 
@@ -133,7 +135,7 @@ def heartbeat(state: State) -> None:
 
 def _send_append(state: State, leadership: Leadership, node: str, peer: Progress, first: int, last: int) -> None:
     recent, count = leadership.recent, last - first + 1
-    lineage = _lineage_for(state, leadership, peer)
+    lineage = lineage_for(state, leadership, peer)
     if (
         recent is None
         or recent.prev_index != first - 1
@@ -155,10 +157,5 @@ def _send_append(state: State, leadership: Leadership, node: str, peer: Progress
 
 def _send_bare_heartbeat(state: State, leadership: Leadership, node: str, peer: Progress) -> None:
     """Send a heartbeat at index 0, which matches every log."""
-    lineage = _lineage_for(state, leadership, peer)
+    lineage = lineage_for(state, leadership, peer)
     send(state, node, Append(state.term, 0, 0, state.commit_index, leadership.round, [], state.instance, lineage))
-
-
-def _lineage_for(state: State, leadership: Leadership, peer: Progress) -> Lineage | None:
-    """Return the lineage for a follower to check, until it has this leader's first entry."""
-    return state.lineage if peer.match_index < leadership.first_index and state.instance else None

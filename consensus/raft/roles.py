@@ -21,7 +21,7 @@ def note_lateness(state: State, elapsed: int) -> None:
 
 
 def note_slowness(state: State, ticks: int) -> None:
-    """Record a heartbeat interval or round-trip time, in ticks."""
+    """Record a heartbeat interval, or the time that a heartbeat or vote took to be answered, in ticks."""
     settings = state.settings
     late = min(max(0, ticks - settings.heartbeat_ticks), 4 * settings.election_timeout_ticks)
     if late and late >= slowness(state):
@@ -79,6 +79,8 @@ def clear_role_state(state: State) -> None:
     state.leader = None
     state.votes.clear()
     state.refusals.clear()
+    state.responders.clear()
+    state.grace_ticks = 0
     state.matched_index = state.commit_index
     state.acked_round = 0
     state.incoming = None
@@ -99,9 +101,14 @@ def leader_timeout_ticks(state: State) -> int:
     return min(minimum, settings.vacancy_ticks) if state.is_leader_link_lost else minimum
 
 
+def disk_timeout_ticks(state: State) -> int:
+    """Return the ticks after which a write is overdue. A disk that is slow but steady has not stalled."""
+    return state.settings.disk_timeout_ticks + SLOWNESS_FACTOR * state.durability.latency_ticks
+
+
 def is_disk_stalled(state: State) -> bool:
-    """Whether the disk has stalled, so that this node can neither lead nor persist a vote."""
-    return state.durability.stalled_ticks(state.now) > state.settings.disk_timeout_ticks
+    """Whether the disk has stalled, so that this node could not persist a vote."""
+    return state.durability.stalled_ticks(state.now) > disk_timeout_ticks(state)
 
 
 def may_campaign(state: State) -> bool:

@@ -32,7 +32,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     reserve_ticks: int = 0
     """The maximum delay for deferred followers, if the driver does not call `Raft.spread` first; 0 disables it."""
     disk_timeout_ticks: int = 30
-    """A node with a write pending for this long steps down as leader and does not campaign."""
+    """How far a leader's disk may fall behind a voter's before it hands over, plus twice its recent write latency.
+
+    A node with a write pending for that long does not campaign.
+    """
+    large_bytes: int = 16 << 10
+    """Timeouts are extended while a message of at least this size is in transit (see `large_messages`)."""
+    slowest_bytes_per_tick: int = 500
+    """The slowest link that such an extension allows for."""
 
     max_entry_bytes: int = 1 << 20
     max_append_bytes: int = 256 << 10
@@ -59,3 +66,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         sizes = (self.max_append_bytes, self.max_append_entries, self.window_messages, self.window_bytes)
         if min(*sizes, self.chunk_bytes, self.max_entry_bytes, self.max_uncommitted_bytes) < 1:
             raise ValueError("sizes and windows must be positive")
+        if min(self.large_bytes, self.slowest_bytes_per_tick) < 1:
+            raise ValueError("large_bytes and slowest_bytes_per_tick must be positive")
+
+    def transfer_ticks(self, size: int) -> int:
+        """Return how long a message of `size` bytes may take on the slowest link."""
+        return min(size, self.max_entry_bytes + self.max_append_bytes) // self.slowest_bytes_per_tick

@@ -6,6 +6,7 @@ from consensus.raft import commit, follower
 from consensus.raft.configuration import History
 from consensus.raft.durability import persist_snapshot, send
 from consensus.raft.effects import LoadChunk, Restore, StoreChunk
+from consensus.raft.large_messages import announce_size
 from consensus.raft.messages import Snapshot, SnapshotChunk, SnapshotReply, lineage_of
 from consensus.raft.progress import Mode, Progress, SnapshotTransfer
 from consensus.raft.state import IncomingSnapshot, State
@@ -41,20 +42,26 @@ def begin(state: State, node: str, peer: Progress) -> None:
 
 
 def retry(state: State, node: str, peer: Progress) -> None:
-    """Resend the current chunk if its acknowledgement has timed out."""
-    stream = peer.stream
-    if stream is not None and state.now - stream.requested_at >= state.settings.election_timeout_ticks:
+    """Resend the current chunk if its acknowledgement has timed out and a later heartbeat was answered.
+
+    Until then the chunk may still be in transit, and a copy would only slow the link further.
+    """
+    stream, timeout = peer.stream, state.settings.election_timeout_ticks
+    if stream is not None and state.now - stream.requested_at >= timeout and peer.round > stream.round:
         _load(state, node, stream)
 
 
 def chunk_loaded(state: State, request: LoadChunk, data: bytes | None, *, done: bool) -> None:
     """Send a loaded chunk. If `data` is None the snapshot was deleted, so restart with the newest one."""
-    peer = state.leadership.progress.get(request.to) if state.leadership else None
-    if peer is None or peer.stream is None or peer.stream.snapshot != request.snapshot:
+    leadership = state.leadership
+    peer = leadership.progress.get(request.to) if leadership else None
+    if leadership is None or peer is None or peer.stream is None or peer.stream.snapshot != request.snapshot:
         return
     if data is None:
         begin(state, request.to, peer)
     elif request.offset == peer.stream.offset:
+        peer.stream.round = leadership.round
+        announce_size(state, leadership, request.to, peer, len(data))
         send(state, request.to, SnapshotChunk(state.term, request.snapshot, request.offset, data, done, state.instance))
 
 

@@ -3,6 +3,7 @@
     durability          pending writes and the messages that wait for them
     roles               role changes and election timeouts
     divergence          checking a leader's history, and epochs
+    large_messages      timeouts on slow links
     commit              advancing commit_index and applying entries
     follower            receiving entries
     snapshots           compaction and snapshot transfer
@@ -90,6 +91,7 @@ class Write(msgspec.Struct):
     number: int
     last_index: int
     requested_at: int
+    overtaken_at: int | None = None  # on a leader: when another voter was found to have these entries
 
 
 @dataclass(slots=True)
@@ -105,6 +107,7 @@ class Durability:
     durable_index: int = 0
     hard_state_number: int = 0  # of the last Persist that held term and vote
     hard_state_is_durable: bool = True  # whether the present term and vote would survive a crash now
+    latency_ticks: int = 0  # the longest recent write; it decays with each write, so an idle node remembers it
     writes: deque[Write] = field(default_factory=deque)
     held: deque[Send] = field(default_factory=deque)
 
@@ -171,11 +174,14 @@ class State:
     is_leader_link_lost: bool = False  # the link to the leader broke after its last message
     timeout: int = 1  # randomized for each leader and election
     countdown: int = 1  # ticks until campaigning; a stall counts as at most `rest`
+    grace_ticks: int = 0  # added to the countdown while a large message from the leader is in transit
     rest: int = 1  # ticks that the driver was last allowed to sleep
     lateness: float = 0.0  # average delay of the driver's ticks
     slow_by: int = 0  # worst recent heartbeat delay in ticks; see `roles.slowness`
     slow_at: int = 0  # when `slow_by` was recorded
     pre_vote_at: int = 0  # when the last pre-vote started
+    election_at: int = 0  # when this node last became a candidate
+    responders: set[str] = field(default_factory=set)  # those who have responded to this pre-vote
     votes: set[Voter] = field(default_factory=set)  # received in this term (pre-votes: for the next)
     refusals: set[Voter] = field(default_factory=set)
     leadership: Leadership | None = None  # not None exactly if role is LEADER

@@ -6,7 +6,7 @@ from consensus.errors import ChangeRefused, TransferUnderWay
 from consensus.raft import deferred_followers, replication
 from consensus.raft.durability import send
 from consensus.raft.messages import TimeoutNow
-from consensus.raft.roles import become_follower
+from consensus.raft.roles import become_follower, disk_timeout_ticks, failure_timeout_ticks
 from consensus.raft.state import Handover, State
 
 
@@ -20,7 +20,7 @@ def begin(state: State, target: str) -> None:
     if target == state.id:
         return
     deferred_followers.stop_deferring(state)
-    leadership.handover = Handover(target, state.now + state.settings.election_timeout_ticks)
+    leadership.handover = Handover(target, state.now + failure_timeout_ticks(state) + state.durability.latency_ticks)
     maybe_hand_over(state)
 
 
@@ -37,6 +37,23 @@ def maybe_hand_over(state: State) -> None:
         # TimeoutNow may arrive arbitrarily late, and its election overrides the lease.
         leadership.may_lease = False
         send(state, handover.target, TimeoutNow(state.term))
+
+
+def is_disk_outpaced(state: State) -> bool:
+    """Whether another voter has long had entries that this leader still cannot persist.
+
+    Slowness alone is no reason to resign: the other disks may be as slow, or there may be no other voter.
+    """
+    durability = state.durability
+    if not durability.writes:
+        return False
+    write = durability.writes[0]
+    if write.overtaken_at is None:
+        progress, voters = replication.require_leadership(state).progress, state.configuration.voters
+        if any(node in progress and progress[node].match_index >= write.last_index for node in voters):
+            write.overtaken_at = state.now
+        return False
+    return state.now - write.overtaken_at > disk_timeout_ticks(state)
 
 
 def resign(state: State) -> None:

@@ -12,7 +12,7 @@ from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.state.replication.messages import Propose, Proposed
 from meshnode.state.replication.replica_directory import ReplicaDirectory
-from meshnode.state.replication.write_submission import TRY_S
+from meshnode.state.replication.write_submission import attempt_s
 
 CONNECT_S = 1.0  # time for a link to the leader to come up
 FORWARD_FOR_S = 30.0  # after the last forwarded request; a link to the leader ends it sooner
@@ -62,14 +62,14 @@ class LeaderRoute:
         if self._is_blocked(leader) and (via := next((n for n in self._directory.sources() if n != leader), None)):
             self._block(leader)
             try:
-                response = await self._mesh.request(via, ForwardProposal(entries), timeout_s=TRY_S)
+                response = await self._mesh.request(via, ForwardProposal(entries), timeout_s=attempt_s(entries))
             except MeshError as error:
                 self._is_confirmed |= isinstance(error, UnknownMethod)  # an earlier release, which cannot forward
                 self._directory.avoid(via)
                 raise
             self._is_confirmed = bool(response.outcomes)
             return response
-        direct = asyncio.ensure_future(self._mesh.request(leader, Propose(entries), timeout_s=TRY_S))
+        direct = asyncio.ensure_future(self._mesh.request(leader, Propose(entries), timeout_s=attempt_s(entries)))
         try:
             while not direct.done():
                 await asyncio.wait([direct], timeout=CONNECT_S)
@@ -90,7 +90,7 @@ class LeaderRoute:
             return await self._propose_here(message.entries)
         if self._is_blocked(leader):
             raise Unreachable("this node cannot reach the leader either; try another")
-        return await self._mesh.request(leader, Propose(message.entries), timeout_s=TRY_S)
+        return await self._mesh.request(leader, Propose(message.entries), timeout_s=attempt_s(message.entries))
 
     def _block(self, leader: str) -> None:
         self._unreachable, self._unreachable_until = leader, asyncio.get_running_loop().time() + FORWARD_FOR_S

@@ -20,6 +20,7 @@ from typing import Any, Generic
 import msgspec
 import structlog
 
+from channels.spec import SLOWEST_BYTES_PER_S
 from consensus.raft import client_sessions as clients
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
@@ -90,6 +91,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Submitted).decode
 
 
+def attempt_s(entries: list[bytes]) -> float:
+    """Return the timeout of one attempt, which allows for slow links to the leader and from there to the voters."""
+    return TRY_S + 2 * sum(map(len, entries)) / SLOWEST_BYTES_PER_S
+
+
 class WriteSubmitter(Generic[C, T]):
     """Batches this node's writes and submits them to the leader.
 
@@ -116,7 +122,9 @@ class WriteSubmitter(Generic[C, T]):
         applied: Callable[[int, list[bytes]], None],
     ) -> None:
         self._mesh = mesh
-        self.request_leader: RequestLeader = lambda to, entries: mesh.request(to, Propose(entries), timeout_s=TRY_S)
+        self.request_leader: RequestLeader = lambda to, entries: mesh.request(
+            to, Propose(entries), timeout_s=attempt_s(entries)
+        )
         self._commands = commands
         self._send = send_one_way
         self._applied = applied
@@ -297,12 +305,13 @@ class WriteSubmitter(Generic[C, T]):
 
     def _send_batch(self, leader: str, pending: Sequence[PendingEntry]) -> None:
         self._number = number = self._number + 1
-        flight = self._flights[number] = InFlightBatch(leader, pending, asyncio.get_running_loop().time() + TRY_S)
         entries = []
         for item in pending:
             entries.append(item.entry)
             for write in item.writes:
                 write.is_in_flight = True
+        deadline = asyncio.get_running_loop().time() + attempt_s(entries)
+        flight = self._flights[number] = InFlightBatch(leader, pending, deadline)
         around = last_opened_span()
         if (
             leader != self._me

@@ -59,7 +59,7 @@ def test_messages_round_trip(message: Message) -> None:
 def test_the_bytes_of_an_append_are_fixed() -> None:
     released = "04030201020992930" + "1c40178009302c40001"
     assert decode(bytes.fromhex(f"97{released}")) == MESSAGES[4]
-    assert encode(MESSAGES[4]).hex() == f"99{released}00c0"  # earlier releases ignore the two appended fields
+    assert encode(MESSAGES[4]).hex() == f"9a{released}00c000"  # earlier releases ignore the appended fields
 
 
 def test_configuration_entry_round_trips() -> None:

@@ -120,11 +120,24 @@ def test_5_2_a_split_vote_times_out_and_a_new_election_begins() -> None:
     a = node("abc", term=1)
     a.expire()
     a.step("b", PreVoteReply(2, True))
+    a.step("b", VoteReply(2, False))
     for _ in range(2 * T):
         a.tick()
     assert a.core.role is Role.PRE_CANDIDATE
     a.step("b", PreVoteReply(3, True))
     assert (a.core.role, a.core.term) == (Role.CANDIDATE, 3)
+
+
+def test_candidate_that_nobody_refused_waits_for_late_votes() -> None:
+    a = node("abc", term=1)
+    a.expire()
+    a.step("b", PreVoteReply(2, True))
+    a.take()
+    a.tick(20 * T)
+    assert ("b", Vote(2, 0, 0)) in a.take(), "the request may have been lost"
+    a.step("b", VoteReply(2, True))
+    a.tick(3 * T)
+    assert (a.core.role, a.core.term) == (Role.LEADER, 2), "it expects its followers to be as slow"
 
 
 def test_5_2_timeouts_are_random_within_a_fixed_interval() -> None:
@@ -167,11 +180,13 @@ def test_rejected_pre_vote_is_retried_before_the_next_timeout() -> None:
     assert a.core.role is Role.CANDIDATE
 
 
-def test_tie_break_winner_soon_yields_to_its_rival() -> None:
+def test_tie_break_winner_yields_to_its_rival_after_a_round_trip() -> None:
     b = node("abc", node_id="b")
     b.expire()
     assert b.step("a", PreVote(1, 0, 0)) == [PreVoteReply(0, False)]
     b.tick(3)
+    assert b.step("a", PreVote(1, 0, 0)) == [PreVoteReply(0, False)], "the pre-votes have crossed on a slow link"
+    b.step("a", PreVoteReply(0, False))
     assert b.step("a", PreVote(1, 0, 0)) == [PreVoteReply(1, True)]
 
 

@@ -70,6 +70,8 @@ def test_lost_chunk_is_retried_and_duplicate_is_stored_once() -> None:
     for _ in range(T + 2):
         a.tick()
         a.step("b", AppendReply(2, 5, 0))
+    assert not a.loads, "the chunk may still be in transit"
+    cluster.tick(2)
     assert [(each.offset, each.to) for each in a.loads] == [(0, "c")]
     serve_loads(cluster, a)
     assert c.aside == DATA

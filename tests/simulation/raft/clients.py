@@ -102,7 +102,7 @@ class Client:
             self._post(self.rng.uniform(0.002, 0.7), target, self.packed)
         for entry in entries:
             self._post(self.rng.uniform(0.0005, 0.002), target, entry)
-        self.world.clock.call_later(TIMEOUT_S, lambda: self._give_up(attempt))
+        self.world.clock.call_later(TIMEOUT_S * self.world.stretch, lambda: self._give_up(attempt))
 
     def _post(self, delay: float, target: str, entry: tuple[list[int], bytes]) -> None:
         attempt = self.attempt

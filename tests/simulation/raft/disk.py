@@ -59,6 +59,7 @@ class Disk:
         self.snapshot, self.data = stored.snapshot, b""  # the newest that is on disk
         self._image: Image | None = None
         self._log_delay = self._file_delay = QUICK_S
+        self.sync_s = 0.0  # added to every write; `heal` does not change it
         self._write(Batch(None, None, _entries(1, stored.entries), None))
         self._power_up()
 
@@ -148,7 +149,7 @@ class Disk:
     def _flush(self) -> None:
         if self._in_flight is None and self._waiting:
             self._in_flight, self._waiting = (self._buffer.take(), self._waiting), []
-            self._later(self._rng.uniform(*self._log_delay), self._written)
+            self._later(self.sync_s + self._rng.uniform(*self._log_delay), self._written)
 
     def _written(self) -> None:
         if self.is_hung or self._in_flight is None:
@@ -206,7 +207,7 @@ class Disk:
             self._next_job()
 
     def _next_job(self) -> None:
-        self._later(self._rng.uniform(*self._file_delay), self._job_done)
+        self._later(self.sync_s + self._rng.uniform(*self._file_delay), self._job_done)
 
     def _job_done(self) -> None:
         work, callback = self._jobs.popleft()

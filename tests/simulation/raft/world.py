@@ -59,6 +59,7 @@ def _aimed(requested: T | None, drawn: T) -> T:
 class World:
     client_type, host_type, checker_type, nemesis_type = Client, Host, InvariantChecker, Nemesis
     mixes_releases = True
+    stretch = 1  # multiplies the durations of the run and the timeouts of clients
 
     def __init__(self, seed: int, aim: Aim = Aim()) -> None:
         self.seed = seed
@@ -160,16 +161,17 @@ class World:
 
     def run(self) -> World:
         """Inject faults, heal, then check liveness, convergence and linearizability."""
-        self.clock.run_until(CHAOS_S)
+        self.clock.run_until(CHAOS_S * self.stretch)
         self.nemesis.end()
         goal = {client.name: client.done + 2 for client in self.clients}
+        healing_s = HEALING_S * self.stretch
         served = self.clock.run_until(
-            self.clock.now + HEALING_S, lambda: all(client.done >= goal[client.name] for client in self.clients)
+            self.clock.now + healing_s, lambda: all(client.done >= goal[client.name] for client in self.clients)
         )
         check(served, "a healed cluster serves; only", *(f"{each.name}:{each.done}" for each in self.clients))
         for client in self.clients:
             client.is_stopped = True
-        check(self.clock.run_until(self.clock.now + HEALING_S, self._has_converged), "a healed cluster converges")
+        check(self.clock.run_until(self.clock.now + healing_s, self._has_converged), "a healed cluster converges")
         self._judge()
         return self
 

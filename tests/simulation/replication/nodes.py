@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import random
 from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from consensus.machines.formats import NEWEST
 from consensus.raft import Snapshot, Stored
@@ -133,7 +136,7 @@ class Node:
         self._responders[kind] = responder
 
     def _send(self, peer: str, command: str, raw: bytes) -> bool:
-        return self._nodes.deliver(self, peer, lambda target: target.receive(self.name, command, raw))
+        return self._nodes.deliver(self, peer, lambda target: target.receive(self.name, command, raw), len(raw))
 
     def receive(self, source: str, command: str, raw: bytes) -> None:
         state = self.state
@@ -146,7 +149,7 @@ class Node:
         take[command](source, raw)
 
     async def _ask(self, peer: str, message: Any, timeout_s: float) -> tuple[Node, Any]:
-        await self._nodes.network_delay()
+        await self._nodes.network_delay(message)
         target = self._nodes.reach(self, peer)
         if target is None:
             raise Unreachable(f"{peer} is not reached")
@@ -154,9 +157,9 @@ class Node:
         response = target._responders[type(message)](message, caller)
         return target, await response if inspect.isawaitable(response) else response
 
-    async def _back_from(self, target: Node, timeout_s: float) -> None:
+    async def _back_from(self, target: Node, response: Any, timeout_s: float) -> None:
         """Simulate response latency; time out if the link has been cut."""
-        await self._nodes.network_delay()
+        await self._nodes.network_delay(response)
         if self._nodes.reach(target, self.name) is not self:
             await asyncio.sleep(timeout_s)
             raise MeshTimeout(f"no answer from {target.name}")
@@ -165,7 +168,7 @@ class Node:
         try:
             async with asyncio.timeout(timeout_s):
                 target, response = await self._ask(peer, message, timeout_s)
-                await self._back_from(target, timeout_s)
+                await self._back_from(target, response, timeout_s)
                 return response
         except TimeoutError:
             raise MeshTimeout(f"no answer from {peer}") from None
@@ -174,7 +177,7 @@ class Node:
         target, parts = await self._ask(peer, message, timeout_s)
         try:
             async for part in parts:
-                await self._back_from(target, timeout_s)
+                await self._back_from(target, part, timeout_s)
                 yield part
         finally:
             await parts.aclose()
@@ -225,6 +228,9 @@ class Nodes:
         self.forgotten: set[str] = set()
         self.cut_links: set[frozenset[str]] = set()  # gossip gets around these
         self.homes = {name: PersistentHost(rng, name) for name in (f"n{number}" for number in range(1, count + 1))}
+        self.delay_s = 0.0  # added to every message
+        self.bytes_per_s = math.inf  # of each connection
+        self.sent_bytes = 0  # in one-way messages
         self._arrivals: dict[tuple[str, str], float] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -266,16 +272,19 @@ class Nodes:
             return None
         return None if {source.name, target} in self.cut_links else self.homes[target].node
 
-    async def network_delay(self) -> None:
-        await asyncio.sleep(self.rng.uniform(0.0005, 0.002))
+    async def network_delay(self, message: Any) -> None:
+        size = len(msgspec.msgpack.encode(message)) if self.bytes_per_s < math.inf else 0
+        await asyncio.sleep(self.delay_s + size / self.bytes_per_s + self.rng.uniform(0.0005, 0.002))
 
-    def deliver(self, source: Node, target: str, arrive: Callable[[Node], None]) -> bool:
+    def deliver(self, source: Node, target: str, arrive: Callable[[Node], None], size: int) -> bool:
         """Deliver a message in order; it is lost if either end crashes first."""
         loop, found = asyncio.get_running_loop(), self.reach(source, target)
         if found is None:
             return False
-        due = loop.time() + self.rng.uniform(0.0005, 0.002)
-        due = self._arrivals[source.name, target] = max(due, self._arrivals.get((source.name, target), 0.0) + 1e-6)
+        due = loop.time() + self.delay_s + self.rng.uniform(0.0005, 0.002)
+        due = max(due, self._arrivals.get((source.name, target), 0.0) + 1e-6) + size / self.bytes_per_s
+        self._arrivals[source.name, target] = due
+        self.sent_bytes += size
         loop.call_at(due, lambda: arrive(found) if self.reach(source, target) is found else None)
         return True
 

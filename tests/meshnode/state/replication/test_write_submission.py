@@ -259,7 +259,7 @@ async def test_write_is_resent_unchanged_after_a_lost_link(asking: SubmitHarness
 
 
 async def test_write_is_resent_after_a_timeout(asking: SubmitHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(write_submission, "TRY_S", 0.0)
+    monkeypatch.setattr(write_submission, "attempt_s", lambda _: 0.0)
     future = asking.submit(b"a")
     await asking.until_told(2)
     asking.requests.reverse()  # only the newest request is pending
