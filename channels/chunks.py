@@ -5,9 +5,7 @@ round-robin, a few chunks each: enough for most to finish in one turn, so the re
 stay in its caches. Each chunk is acknowledged. The message is sent with the last chunk and reassembled before dispatch.
 A chunk is a separate frame and bypasses the codec.
 
-The window adapts (`ChunkWindow`). It starts at its minimum, `chunk_window`, and grows only while the round-trip time
-stays flat, as on a 20 ms link. A rising round-trip time means that chunks are queuing, and sending more would delay all
-traffic (the idea of LEDBAT, RFC 6817).
+The window and the chunk size adapt to the link (`channels.chunk_pacing`).
 """
 
 from __future__ import annotations
@@ -18,6 +16,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
+from channels.chunk_pacing import ChunkSize, ChunkWindow
 from channels.envelope import Chunk, ChunkAck, ChunkedMessage, Event, Request, Response
 from channels.errors import Fault
 from channels.peers import Peer
@@ -27,9 +28,9 @@ from channels.wire import Bytes
 
 #: Maximum unfinished incoming transfers per peer.
 MAX_TRANSFERS = 256
-#: Maximum window per peer, in chunks (16 MiB).
-MAX_WINDOW = 16
-#: Chunks sent from one body before moving on to the next.
+#: A transfer is moving if a chunk to or from its peer has arrived within this time.
+MOVING_S = 10.0
+#: The amount sent from one body before moving on to the next, in chunks of the largest size.
 CHUNKS_PER_TURN = 2
 #: Bodies up to this size are reassembled on the event loop (0.1 ms per MiB), larger ones in a thread. The thread needs
 #: `bytes` pieces, because only then does joining release the GIL.
@@ -42,48 +43,24 @@ SMALL, SMALL_FAR = 2, 4
 class OutgoingTransfer:
     """A body being sent in chunks."""
 
-    __slots__ = ("abandoned", "body", "chunks", "message", "next", "transfer")
+    __slots__ = ("abandoned", "body", "message", "next", "offset", "queued_at", "transfer")
 
-    def __init__(self, transfer: int, message: Any, body: bytes, chunk_bytes: int) -> None:
+    def __init__(self, transfer: int, message: Any, body: bytes, now: float) -> None:
         self.transfer = transfer
         self.message = message
         self.body = memoryview(body)
-        self.chunks = -(-len(body) // chunk_bytes)
-        self.next = 0
+        self.queued_at = now
+        self.next = self.offset = 0  # the index and position of the next chunk
         self.abandoned = False  # removed from `PeerTransfers.waiting` when it reaches the front
 
 
-class ChunkWindow:
-    """The chunk window for one peer, adapted to measured round-trip times."""
+class SentChunk(msgspec.Struct, gc=False):
+    """An unacknowledged chunk. `weight` is its share of the window, and `in_flight` the total once it was sent."""
 
-    __slots__ = ("_least", "_most", "_round", "_rounds", "_shortest", "_slow", "base_s", "window")
-
-    def __init__(self, minimum: int, maximum: int = MAX_WINDOW) -> None:
-        self.window = minimum
-        self._least = minimum
-        self._most = maximum
-        self.base_s = math.inf  # estimated round-trip time without queuing
-        self._shortest = math.inf  # recent minimum; becomes the base, as the route may change
-        self._round = 0  # acknowledgements in this window
-        self._slow = 0  # acknowledgements notably slower than the base
-        self._rounds = 0
-
-    def acknowledged(self, round_trip_s: float) -> None:
-        """Record a chunk's round-trip time, and resize the window once per round."""
-        self.base_s = min(self.base_s, round_trip_s)
-        self._shortest = min(self._shortest, round_trip_s)
-        self._round += 1
-        self._slow += round_trip_s > self.base_s * 1.25
-        if self._round < self.window:
-            return
-        if self._slow * 2 > self._round:
-            self.window = max(self._least, self.window * 3 // 4)
-        else:
-            self.window = min(self._most, self.window * 5 // 4 + 1)
-        self._round = self._slow = 0
-        self._rounds += 1
-        if self._rounds >= 64:
-            self.base_s, self._shortest, self._rounds = self._shortest, math.inf, 0
+    at: float
+    weight: int
+    in_flight: int
+    is_at_full_size: bool
 
 
 class PeerTransfers:
@@ -93,23 +70,33 @@ class PeerTransfers:
         "in_flight",
         "incoming",
         "incoming_bytes",
+        "moved_at",
         "pace",
         "refused",
         "requests",
-        "sent_at",
+        "responses",
+        "round_trip_s",
+        "sent",
+        "size",
         "turn_ends",
+        "unannounced",
         "waiting",
         "waiting_bytes",
     )
 
-    def __init__(self, window: int) -> None:
-        self.pace = ChunkWindow(window)
+    def __init__(self, spec: ChannelSpec) -> None:
+        self.pace = ChunkWindow(spec.chunk_window)
+        self.size = ChunkSize(spec.chunk_bytes)
+        self.round_trip_s = 0.0  # of the last acknowledged chunk
+        self.moved_at = -math.inf  # when a chunk or an acknowledgement last arrived
         self.turn_ends: float | None = None  # None: nothing sent in this loop iteration
-        self.sent_at: deque[tuple[float, int]] = deque()  # send time and size of each chunk in flight
+        self.sent: deque[SentChunk] = deque()
         self.in_flight = 0  # bytes in flight
         self.waiting: deque[OutgoingTransfer] = deque()
         self.waiting_bytes = 0
         self.requests: dict[int, OutgoingTransfer] = {}  # queued requests by id
+        self.unannounced: list[int] = []  # ids of queued responses, for the next `Chunk.responses`
+        self.responses: set[int] = set()  # ids of our calls whose responses the peer has announced
         self.incoming: dict[int, list[Bytes]] = {}
         self.incoming_bytes = 0
         self.refused: deque[int] = deque(maxlen=MAX_TRANSFERS)
@@ -126,7 +113,8 @@ class Chunks:
 
     `post(peer, message, size)` queues a message for this tick's packet. `send(peer, messages, body)` sends one chunk
     immediately, or returns False. `refuse(peer, message, fault)` reports an undeliverable message. `later(callback,
-    peer)` schedules a callback for the next loop iteration.
+    peer)` schedules a callback for the next loop iteration. `uploaded(peer, request, seconds)` reports how long a
+    request's body has taken, just before its last chunk is sent.
     """
 
     def __init__(
@@ -138,7 +126,9 @@ class Chunks:
         drops: Drops,
         later: Callable[[Callable[[Peer], None], Peer], object],
         clock: Callable[[], float] = time.monotonic,
+        uploaded: Callable[[Peer, Request, float], None] = lambda *_: None,
     ) -> None:
+        self._uploaded = uploaded
         self._spec = spec
         self._later = later
         self._clock = clock
@@ -163,6 +153,18 @@ class Chunks:
         lane = self._lanes.get(peer)
         return lane is not None and bool(lane.waiting_bytes or lane.in_flight)
 
+    def moved_at(self, peer: str) -> float:
+        """Return when a chunk to or from the peer last arrived, or -inf."""
+        lane = self._lanes.get(peer)
+        return -math.inf if lane is None else lane.moved_at
+
+    def is_moving(self, peer: str, call_id: int) -> bool:
+        """Whether a call's request or response is being transferred, or queued behind transfers that make progress."""
+        lane = self._lanes.get(peer)
+        if lane is None or not (call_id in lane.requests or call_id in lane.responses):
+            return False
+        return self._clock() - lane.moved_at < MOVING_S
+
     def window(self, peer: str) -> int:
         """Return the peer's current window, in chunks."""
         lane = self._lanes.get(peer)
@@ -172,11 +174,13 @@ class Chunks:
         """Send `message`, whose body field is empty, with `body`."""
         self._count += 1
         lane = self._lane(peer)
-        out = OutgoingTransfer(self._count, message, body, self._spec.chunk_bytes)
+        out = OutgoingTransfer(self._count, message, body, self._clock())
         lane.waiting.append(out)
         lane.waiting_bytes += len(body)
         if type(message) is Request:
             lane.requests[message.id] = out
+        elif type(message) is Response:
+            lane.unannounced.append(message.id)
         self.pump(peer)
 
     def pump(self, peer: Peer) -> None:
@@ -184,7 +188,7 @@ class Chunks:
         lane = self._lanes.get(peer.id)
         if lane is None or peer.path is None:
             return
-        size = self._spec.chunk_bytes
+        size, turn_bytes = lane.size.bytes, CHUNKS_PER_TURN * self._spec.chunk_bytes
         while lane.waiting and lane.in_flight < lane.pace.window * size:
             # Acknowledgements and new requests come in bursts; yield so that urgent traffic can run.
             if lane.turn_ends is not None and self._clock() > lane.turn_ends:
@@ -193,27 +197,32 @@ class Chunks:
             if out.abandoned:
                 lane.waiting.popleft()
                 continue
-            piece = out.body[out.next * size : (out.next + 1) * size]
-            messages: list[Any] = [Chunk(out.transfer, out.next, len(out.body))]
-            if out.next + 1 == out.chunks:
-                messages.append(ChunkedMessage(out.transfer, out.chunks, out.message))
-            began = self._clock()
+            piece, began = out.body[out.offset : out.offset + size], self._clock()
+            messages: list[Any] = [Chunk(out.transfer, out.next, len(out.body), tuple(lane.unannounced))]
+            if is_last := out.offset + size >= len(out.body):
+                messages.append(ChunkedMessage(out.transfer, out.next + 1, out.message))
+                if type(out.message) is Request:
+                    arrives_at = began + lane.round_trip_s
+                    self._uploaded(peer, out.message, arrives_at - out.queued_at)
+                    out.queued_at = arrives_at  # so that the time counts once if the wire is full
             if not self._send(peer, messages, piece):
                 return
+            lane.unannounced.clear()
             if lane.turn_ends is None:
                 lane.turn_ends = began + self._spec.drain_s
                 self._later(self._next_turn, peer)
             out.next += 1
+            out.offset += len(piece)
             weight, quarter = len(piece), size // SMALL_FAR
             if weight < quarter:
                 is_far = lane.pace.window > 2 * self._spec.chunk_window
                 weight = quarter if is_far else size // SMALL
-            lane.sent_at.append((time.monotonic(), weight))
             lane.in_flight += weight
-            if out.next == out.chunks:
+            lane.sent.append(SentChunk(began, weight, lane.in_flight, size == self._spec.chunk_bytes))
+            if is_last:
                 lane.waiting.popleft()
                 lane.release(out)
-            elif out.next % CHUNKS_PER_TURN == 0:
+            elif out.offset % turn_bytes < len(piece):
                 lane.waiting.rotate(-1)
 
     def _next_turn(self, peer: Peer) -> None:
@@ -235,6 +244,10 @@ class Chunks:
     def on_chunk(self, peer: Peer, chunk: Chunk, body: Bytes | None) -> None:
         """Store a received chunk, or reject its transfer."""
         lane = self._lane(peer)
+        lane.moved_at = self._clock()
+        if len(lane.responses) > self._spec.in_flight:  # the leftovers of rejected transfers
+            lane.responses.clear()
+        lane.responses.update(chunk.responses)
         if chunk.transfer in lane.refused:
             self._post(peer, ChunkAck(chunk.transfer, chunk.index), 0)
             return
@@ -267,10 +280,14 @@ class Chunks:
     def on_ack(self, peer: Peer, ack: ChunkAck) -> None:
         """Handle a chunk acknowledgement: send more, or abort the transfer if it was rejected."""
         lane = self._lane(peer)
-        if lane.sent_at:
-            sent_at, size = lane.sent_at.popleft()
-            lane.in_flight -= size
-            lane.pace.acknowledged(time.monotonic() - sent_at)
+        lane.moved_at = self._clock()
+        if lane.sent:
+            sent = lane.sent.popleft()
+            lane.in_flight -= sent.weight
+            lane.round_trip_s = lane.moved_at - sent.at
+            lane.size.acknowledged(sent.in_flight / lane.pace.window, lane.round_trip_s)
+            if sent.is_at_full_size:
+                lane.pace.acknowledged(lane.round_trip_s)
         if ack.fault is not None:
             for out in lane.waiting:
                 if out.transfer == ack.transfer and not out.abandoned:
@@ -285,6 +302,8 @@ class Chunks:
         lane = self._lane(peer)
         pieces = lane.incoming.get(whole.transfer)
         self._forget(lane, whole.transfer)
+        if type(whole.message) is Response:
+            lane.responses.discard(whole.message.id)
         if pieces is None or len(pieces) != whole.chunks:
             self._drops.count("incomplete" if whole.chunks else "cancelled")
             return None
@@ -302,7 +321,7 @@ class Chunks:
     def _lane(self, peer: Peer) -> PeerTransfers:
         lane = self._lanes.get(peer.id)
         if lane is None:
-            lane = self._lanes[peer.id] = PeerTransfers(self._spec.chunk_window)
+            lane = self._lanes[peer.id] = PeerTransfers(self._spec)
         return lane
 
 

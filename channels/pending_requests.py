@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container
+from collections.abc import Callable, Container
 from itertools import count
 from typing import Any, TypeAlias
 
@@ -14,7 +14,7 @@ from channels.statistics import Drops
 from channels.streams import Stream
 from channels.transport import MakeError
 
-Call: TypeAlias = tuple["asyncio.Future[bytes]", Peer, float, float]  # (future, peer, deadline, started)
+Call: TypeAlias = tuple["asyncio.Future[bytes]", Peer, float, float, str]  # (future, peer, deadline, started, command)
 
 
 class PendingRequests:
@@ -25,6 +25,8 @@ class PendingRequests:
         self.streams: dict[int, Stream] = {}
         self.next_id = count(1).__next__
         self.error = error
+        #: (peer, call id, command) -> whether a call that is past its deadline should be given more time.
+        self.is_extended: Callable[[Peer, int, str], bool] = lambda *_: False
         self._drops = drops
 
     def __len__(self) -> int:
@@ -56,6 +58,11 @@ class PendingRequests:
 
         body.add_done_callback(resolve)
 
+    def postpone(self, call_id: int, seconds: float) -> None:
+        """Move a call's deadline."""
+        if (call := self.calls.get(call_id)) is not None:
+            self.calls[call_id] = (call[0], call[1], call[2] + seconds, call[3], call[4])
+
     def fail(self, peer: Peer, call_id: int, fault: Fault | None) -> None:
         """Fail a call or stream; `fault` is None if it was cancelled."""
         call = self.calls.get(call_id)
@@ -81,8 +88,8 @@ class PendingRequests:
         """Return (id, peer, was_cancelled) for each cancelled or expired request."""
         calls = [
             (call_id, peer, future.done())
-            for call_id, (future, peer, deadline, _) in self.calls.items()
-            if now >= deadline or future.done()
+            for call_id, (future, peer, deadline, _, command) in self.calls.items()
+            if future.done() or (now >= deadline and not self.is_extended(peer, call_id, command))
         ]
         return calls + [(one.id, one.peer, False) for one in self.streams.values() if now >= one.deadline]
 

@@ -2,7 +2,8 @@
 
 Each message to a peer gets the next sequence number in this process's epoch. The receiver delivers messages once and in
 order, and acknowledges cumulatively. The sender retransmits unacknowledged messages when a link comes up, and with
-exponential backoff while no acknowledgement arrives.
+exponential backoff while no acknowledgement arrives. It first allows for their transfer over a slow link, which copies
+would only congest.
 
 Acknowledgements of requests and responses are piggybacked on the next message, or sent within 25 ms. Others are sent
 immediately, because a caller may be waiting.
@@ -26,7 +27,7 @@ from typing import Any
 
 from channels.envelope import Ack, Reliable, Request, Response
 from channels.peers import Peer
-from channels.spec import ChannelSpec, Timing
+from channels.spec import SLOWEST_BYTES_PER_S, ChannelSpec, Timing
 from channels.statistics import Drops
 
 #: Messages retransmitted per acknowledgement timeout; the rest follow if still needed.
@@ -111,6 +112,7 @@ class ReliableDelivery:
         if len(order.waiting) == 1:
             order.pause = self._timing.retry_s
             order.retry_at = now + order.pause
+        order.retry_at += size / SLOWEST_BYTES_PER_S
         if peer.path is not None:
             unacked.sent = True
             if order.ack_late:
@@ -127,7 +129,7 @@ class ReliableDelivery:
             self.retried += unacked.sent
             unacked.sent = True
             self._push(peer, Reliable(sequence, first, unacked.message), unacked.size)
-        order.retry_at = now + order.pause
+        order.retry_at = now + order.pause + order.waiting_bytes / SLOWEST_BYTES_PER_S
 
     def on_ack(self, peer: Peer, ack: Ack, now: float) -> None:
         """Release the acknowledged messages."""
@@ -146,7 +148,7 @@ class ReliableDelivery:
                 unacked.future.set_result(None)
         if progress:
             order.pause = self._timing.retry_s
-            order.retry_at = now + order.pause
+            order.retry_at = now + order.pause + order.waiting_bytes / SLOWEST_BYTES_PER_S
 
     def unwrap(self, peer: Peer, messages: list[Any]) -> list[Any]:
         """Return the messages that are deliverable now, buffering early ones and dropping duplicates."""

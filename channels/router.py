@@ -104,7 +104,11 @@ class Router:
         outbox.direct_links = self._direct_links = direct_links = DirectLinkPool(
             spec, peers, wire, outbox.send_link_ack, outbox.gone
         )
-        self.chunks = Chunks(spec, outbox.push, outbox.send_chunk, self._refused, drops, self._loop.call_soon)
+        self._extensible = timing.extensible
+        self.chunks = Chunks(
+            spec, outbox.push, outbox.send_chunk, self._refused, drops, self._loop.call_soon, uploaded=self._uploaded
+        )
+        pending.is_extended = self._is_extended
         self._delivery = (
             ReliableDelivery(spec, timing, epoch, outbox.push, self._on_expired, drops)
             if spec.loss_rule == "retry"
@@ -168,7 +172,7 @@ class Router:
         now = time.monotonic()
         deadline = now + timeout_s
         future = self._loop.create_future()
-        self._calls[call_id] = (future, to, deadline, now)
+        self._calls[call_id] = (future, to, deadline, now, command)
         to.in_flight += 1
         wall = self._wall
         to.outbox.append(Request(call_id, command, body, now + wall, deadline + wall, False, context))  # type: ignore[arg-type]  # any mapping encodes
@@ -192,7 +196,7 @@ class Router:
             return future
         call_id = self._next_id()
         now = time.monotonic()
-        self._calls[call_id] = (future, to, now + timeout_s, now)
+        self._calls[call_id] = (future, to, now + timeout_s, now, command)
         to.in_flight += 1
         self._send_request(
             to, Request(call_id, command, body, *self._times(now, timeout_s), False, _plain(context)), now
@@ -288,6 +292,10 @@ class Router:
         """Whether part of a large body is still queued; a later, small message would overtake it."""
         return self.chunks.has_unsent()
 
+    def transferred_at(self, peer: str) -> float:
+        """Return when part of a large body to or from the peer last arrived, on the monotonic clock, or -inf."""
+        return self.chunks.moved_at(peer)
+
     def is_linked(self, peer: str) -> bool:
         """Whether a link to the peer is up."""
         known = self.peers.get(peer)
@@ -330,6 +338,15 @@ class Router:
         else:
             self._sending.post(peer, request, size)
         self._alarm.set()
+
+    def _is_extended(self, peer: Peer, call_id: int, command: str) -> bool:
+        return command.startswith(self._extensible) and self.chunks.is_moving(peer.id, call_id)
+
+    def _uploaded(self, _: Peer, request: Request, seconds: float) -> None:
+        """Give the handler of an extensible call its full time, however long the request took to send."""
+        if request.command.startswith(self._extensible):
+            request.deadline += seconds
+            self._pending.postpone(request.id, seconds)
 
     def _refused(self, peer: Peer, message: Any, fault: Fault) -> None:
         """Report an unsendable or rejected message to its local or remote caller."""

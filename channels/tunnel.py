@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Protocol
@@ -22,6 +23,8 @@ from channels.transport import ChannelName
 BUFFER_BYTES = 64 << 10
 #: ZeroMQ's heartbeats never leave a live connection silent for this long.
 IDLE_TIMEOUT_S = 90.0
+#: A connection is lost once TCP has acknowledged nothing for this long, as on a link without a tunnel.
+ACK_TIMEOUT_MS = 6000
 #: How long the other direction may take to finish after one has ended.
 LINGER_S = 2.0
 
@@ -105,6 +108,8 @@ async def splice(one: socket.socket, other: socket.socket) -> None:
         connection.setblocking(False)
         with suppress(OSError):  # macOS rejects this on a connection that was reset
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if sys.platform == "linux":
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ACK_TIMEOUT_MS)
     pumps = _Pump(one, other, ended.release), _Pump(other, one, ended.release)
     try:
         before = -1

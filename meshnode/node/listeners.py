@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from channels.errors import AddressInUse
+from channels.spec import Timing
 from channels.transport import ChannelName, Channels
 from channels.zeromq import open_channels
 from consensus.machines import formats
@@ -30,6 +31,7 @@ from meshnode.errors import ConfigError, from_fault
 from meshnode.models.cache import TAG as LM_CACHE_TAG
 from meshnode.models.cache import shard_bytes
 from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, local_address, may_move
+from meshnode.node.admission import INTERNAL_PREFIX
 from meshnode.server.http_server import listen
 
 if TYPE_CHECKING:
@@ -67,6 +69,7 @@ async def bind(
             make_error=from_fault,
             left=dispatch.left,
             security=secured.allowlist.security if secured else None,
+            timing=Timing(extensible=(INTERNAL_PREFIX,)),
             tunnels=network,
         )
         stack.push_async_callback(channels.close)

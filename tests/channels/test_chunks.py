@@ -6,8 +6,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from channels.chunks import MAX_WINDOW, SMALL, SMALL_FAR, Chunks, ChunkWindow
-from channels.envelope import Chunk, ChunkAck, ChunkedMessage, Request
+import pytest
+
+from channels.chunk_pacing import FIRST_CHUNK_BYTES, MAX_WINDOW, ChunkWindow
+from channels.chunks import MOVING_S, SMALL, SMALL_FAR, Chunks
+from channels.envelope import Chunk, ChunkAck, ChunkedMessage, Request, Response
 from channels.peers import Peer
 from channels.spec import INFERENCE, KIB, MIB
 from channels.statistics import Drops
@@ -17,7 +20,7 @@ from channels.wire import Path
 class Sender:
     """Sends chunks to one peer and records each packet's messages and body size."""
 
-    def __init__(self) -> None:
+    def __init__(self, chunk_bytes: int = MIB) -> None:
         self.packets: list[tuple[list[Any], int]] = []
         self.peer = Peer("b", 1024)
         self.peer.path = Path("b", b"L1", outbound=True, address="", opened_at=0.0)
@@ -34,6 +37,7 @@ class Sender:
             lambda callback, peer: self.turns.append((callback, peer)),
             lambda: self.now,
         )
+        self.chunks._lane(self.peer).size.bytes = chunk_bytes
 
     def send(self, _: Peer, messages: list[Any], piece: memoryview) -> bool:
         self.packets.append((messages, len(piece)))
@@ -123,6 +127,47 @@ def test_cancelled_transfer_stops_and_the_receiver_discards_it() -> None:
         receiver.on_chunk(sender.peer, chunk, bytes(MIB))
     assert receiver.on_whole(sender.peer, aborted) is None
     assert dict(drops.by_reason) == {"cancelled": 1}
+
+
+def transfer(size: int, *, bytes_per_s: float, round_trip_s: float) -> tuple[float, float]:
+    """Send a body over a simulated link. Return the time taken, and the longest time that a chunk was in flight."""
+    sender, free_at, longest_s = Sender(FIRST_CHUNK_BYTES), 0.0, 0.0
+    sender.start(1, size)
+    sent_at = [0.0] * len(sender.packets)
+    for index, (_, length) in enumerate(sender.packets):  # grows during iteration
+        free_at = max(free_at, sent_at[index]) + length / bytes_per_s
+        sender.now = free_at + round_trip_s
+        longest_s = max(longest_s, sender.now - sent_at[index])
+        while sender.turns:
+            callback, peer = sender.turns.popleft()
+            callback(peer)
+        sender.chunks.on_ack(sender.peer, ChunkAck(1, index))
+        sent_at += [sender.now] * (len(sender.packets) - len(sent_at))
+    assert sum(length for _, length in sender.packets) == size
+    assert sender.packets[-1][0][-1].chunks == len(sender.packets)
+    return sender.now, longest_s
+
+
+@pytest.mark.parametrize("bytes_per_s", [32e3, 125e3, 2e6, 100e6])
+@pytest.mark.parametrize("round_trip_s", [0.001, 0.05, 0.6])
+def test_chunks_fill_a_link_without_a_long_queue(bytes_per_s: float, round_trip_s: float) -> None:
+    size = int(min(8 * MIB, 60 * bytes_per_s))
+    took_s, longest_s = transfer(size, bytes_per_s=bytes_per_s, round_trip_s=round_trip_s)
+    assert took_s < 1.2 * size / bytes_per_s + 8 * round_trip_s
+    assert longest_s < 1.5 + 2 * round_trip_s + 2 * FIRST_CHUNK_BYTES / bytes_per_s
+
+
+def test_a_call_is_moving_while_its_body_waits_behind_progress() -> None:
+    responder, caller = Sender(), Sender()
+    for call_id in (7, 8):
+        responder.chunks.start(responder.peer, Response(call_id, True, b""), bytes(4 * MIB))
+    responder.chunks.on_ack(responder.peer, ChunkAck(1, 0))
+    for (chunk, *_), size in responder.packets:
+        caller.chunks.on_chunk(caller.peer, chunk, bytes(size))
+    caller.start(9, 4 * MIB)
+    assert [caller.chunks.is_moving("b", call_id) for call_id in (6, 7, 8, 9)] == [False, True, True, True]
+    caller.now += MOVING_S
+    assert not any(caller.chunks.is_moving("b", call_id) for call_id in (7, 8, 9))
 
 
 def run(pace: ChunkWindow, *, way_s: float, chunks_per_s: float, acknowledgements: int = 5000) -> None:

@@ -1,15 +1,16 @@
-"""Channels over a relay with a 20 ms round trip, and between diverging clocks."""
+"""Channels over a relay with latency or little bandwidth, and between diverging clocks."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
+from msgspec import structs
 
-from channels.errors import ChannelError
+from channels.errors import ChannelError, DeadlineExceeded
 from channels.spec import INFERENCE, MIB
 from channels.transport import Incoming
-from tests.channels.conftest import Mesh
+from tests.channels.conftest import FAST, Mesh
 from tests.support.relay import TcpRelay
 from tests.support.waiting import until
 
@@ -24,6 +25,23 @@ async def test_windows_widen_with_the_round_trip(zeromq: Mesh) -> None:
         async with asyncio.timeout(90):  # how many bodies it takes depends on how busy the machine is
             while a["inference"].chunks.window("b") < 2 * INFERENCE.chunk_window:
                 await asyncio.gather(*(a["inference"].request("b", "take", bytes(MIB)) for _ in range(8)))
+
+
+@pytest.mark.parametrize("direction", ["request", "response"])
+async def test_extensible_calls_outlast_a_slow_transfer(zeromq: Mesh, direction: str) -> None:
+    request, response = (bytes(MIB), b"") if direction == "request" else (b"", bytes(MIB))
+    b = await zeromq.open("b", lambda _: response)
+    a = await zeromq.open("a", introduce=False, timing=structs.replace(FAST, extensible=("bulk.",)))
+    async with TcpRelay(b.addresses["inference"], bytes_per_s=MIB / 4) as relay:
+        a.set_peer("b", {"inference": relay.address})
+        channel = a["inference"]
+        channel._pending.is_extended, is_extended = (lambda *_: True), channel._pending.is_extended
+        bulk = asyncio.ensure_future(channel.request("b", "bulk.take", request, timeout_s=3))
+        await until(lambda: channel.transferred_at("b") > 0)  # however long a busy machine takes to connect
+        channel._pending.is_extended = is_extended
+        with pytest.raises(DeadlineExceeded):
+            await channel.request("b", "take", request, timeout_s=0.5)
+        assert await bulk == response
 
 
 async def test_coordination_survives_a_cut_of_the_link(zeromq: Mesh) -> None:
