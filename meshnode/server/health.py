@@ -17,7 +17,8 @@ _NOT_SERVING = {
     "serving": "this node has stopped serving; see its log for the cause",
     "leaving": "this node is leaving: it is finishing its tasks and accepts no new ones",
 }
-SLOW_SYNC_S = 2.0  # a slower fsync delays every write that this node votes on
+SLOW_SYNC_S = 2.0  # a single fsync that takes longer is reported while it lasts
+SLOW_DISK_S = 0.5  # repeated ones that take longer delay every write that this node votes on
 
 
 def why_not_ready(node: ServedNode) -> str | None:
@@ -37,7 +38,7 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
 
     consensus is degraded while there is no leader, a voter is down, or this node has lost its log or leader link.
     The leader also lists voters that lost theirs, with the Unix time of detection. storage is failed after a log write
-    error, degraded while an fsync hangs, and off without a disk; `repaired` describes log damage found at startup.
+    error, degraded while fsyncs hang or are slow, and off without a disk; `repaired` describes log damage at startup.
     """
     log: Mapping[str, Any] = status.get("log") or {}
     has_leader, down = status.get("leader") is not None, status.get("voters_down")
@@ -65,13 +66,19 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
         consensus["lost_logs"] = log["lost_logs"]
     if "sync" not in log:
         return {"consensus": consensus, "storage": {"status": "off"}}
-    age_s = log.get("sync_age_s") or 0.0
+    age_s, recent_s = log.get("sync_age_s") or 0.0, log["sync"].get("recent_s", 0.0)
+    is_slow = age_s > SLOW_SYNC_S or recent_s > SLOW_DISK_S
     storage = {
-        "status": "failed" if log.get("failed") else "degraded" if age_s > SLOW_SYNC_S else "ok",
+        "status": "failed" if log.get("failed") else "degraded" if is_slow else "ok",
         "slowest_sync_s": log["sync"]["max_s"],
         "failed": log.get("failed"),
         **({"repaired": log["repaired"]} if log.get("repaired") else {}),
     }
+    if is_slow:
+        storage["problem"] = (
+            f"the disk is slow: a sync takes {max(age_s, recent_s):.1f} s, which can delay the mesh's writes; move "
+            "--data-dir to a faster disk, or start this node with --voter never"
+        )
     return {"consensus": consensus, "storage": storage}
 
 
@@ -81,6 +88,7 @@ def write_health(storage: Mapping[str, Any], unwritten: Mapping[str, str], data_
     problems[:0] = filter(None, (failed_writes.full_disk(data_dir), why_full()))
     if not problems:
         return dict(storage)
+    problems += filter(None, [storage.get("problem")])
     status = "failed" if storage["status"] == "failed" else "degraded"
     return {**storage, "status": status, "problem": hide_in_text("; ".join(problems)), "unwritten": sorted(unwritten)}
 

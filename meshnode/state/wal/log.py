@@ -264,17 +264,18 @@ class WriteAheadLog:
                 self._size = self._files.write(batch)
             except Exception as caught:  # after any error, the log cannot be trusted
                 error = caught
-            loop.call_soon_threadsafe(self._written, error)
+            # Timed in this thread, so that a busy event loop does not count as a slow disk.
+            loop.call_soon_threadsafe(self._written, error, time.monotonic() - self._started)
 
         self._jobs.put(write)
 
-    def _written(self, error: Exception | None) -> None:
+    def _written(self, error: Exception | None, took_s: float) -> None:
         """Handle the completion or failure of the current write."""
         done, self._in_flight = self._in_flight or [], None
         if error is not None:
             self._fail(error, done)
             return
-        batch, size, took_s = self._batch, self._size, time.monotonic() - self._started
+        batch, size = self._batch, self._size
         self._buffer.written()
         if self._waiting:  # keep the disk busy while the callbacks run
             self._flush()

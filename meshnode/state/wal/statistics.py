@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
+from statistics import median_low
 from typing import Any
 
 #: Upper bounds in seconds: a good disk syncs in the first three, one above 0.1 s is a slow disk.
@@ -18,6 +20,7 @@ class Durations:
         self.sum_s = 0.0
         self.max_s = 0.0
         self.last_s = 0.0
+        self._recent_s: deque[float] = deque(maxlen=3)
 
     def add(self, seconds: float) -> None:
         """Record one duration."""
@@ -26,9 +29,10 @@ class Durations:
         self.sum_s += seconds
         self.max_s = max(self.max_s, seconds)
         self.last_s = seconds
+        self._recent_s.append(seconds)
 
     def statistics(self) -> dict[str, Any]:
-        """Return Prometheus-style cumulative buckets, with count, sum, max and last."""
+        """Return Prometheus-style cumulative buckets, with count, sum, max, last and the median of the last three."""
         buckets: dict[str, int] = {}
         total = 0
         for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), self._counts, strict=True):
@@ -39,5 +43,6 @@ class Durations:
             "sum_s": self.sum_s,
             "max_s": self.max_s,
             "last_s": self.last_s,
+            "recent_s": median_low(self._recent_s or [0.0]),
             "buckets": buckets,
         }

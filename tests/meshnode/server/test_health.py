@@ -40,7 +40,12 @@ def test_lost_log_is_reported_by_the_node_and_the_leader() -> None:
 
 @pytest.mark.parametrize(
     ("change", "status"),
-    [({"failed": "No space left on device"}, "failed"), ({"sync_age_s": SLOW_SYNC_S + 1}, "degraded")],
+    [
+        ({"failed": "No space left on device"}, "failed"),
+        ({"sync_age_s": SLOW_SYNC_S + 1}, "degraded"),
+        ({"sync": {"max_s": 0.9, "recent_s": 0.8}}, "degraded"),
+        ({"sync": {"max_s": 0.9, "recent_s": 0.01}}, "ok"),
+    ],
 )
 def test_failed_or_slow_disk_is_reported(change: dict[str, Any], status: str) -> None:
     assert state_health({"leader": "aa", "log": {**DISK, **change}})["storage"]["status"] == status
