@@ -106,7 +106,7 @@ class Ack(msgspec.Struct, array_like=True, tag=10, gc=False):
     sequence: int
 
 
-class Chunk(msgspec.Struct, array_like=True, tag=11, gc=False, omit_defaults=True):
+class Chunk(msgspec.Struct, array_like=True, tag=11, gc=False):
     """A piece of a large body, `size` bytes in all; the bytes are the packet's second frame.
 
     `responses` names the receiver's calls whose large responses were queued since the previous chunk.

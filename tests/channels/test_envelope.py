@@ -45,7 +45,7 @@ GOLDEN: list[tuple[env.Message, str]] = [
     ),
     (env.Subscribe({"t": 2}), "94 01 07 cb3ff8000000000000 91 92 09 81a17402"),
     (env.Ack(9, 4), "94 01 07 cb3ff8000000000000 91 93 0a 09 04"),
-    (env.Chunk(2, 0, 300000), "94 01 07 cb3ff8000000000000 91 94 0b 02 00 ce000493e0"),
+    (env.Chunk(2, 0, 300000, (5,)), "94 01 07 cb3ff8000000000000 91 95 0b 02 00 ce000493e0 9105"),
     (env.ChunkAck(2, 0), "94 01 07 cb3ff8000000000000 91 94 0c 02 00 c0"),
     (env.Window(64), "94 01 07 cb3ff8000000000000 91 92 0d 40"),
     (
@@ -63,6 +63,17 @@ def test_messages_match_their_golden_bytes(message: env.Message, golden: str) ->
     packet, frame = Packet(1, 7, 1.5, [message]), bytes.fromhex(golden)
     assert MessagePackCodec().encode(packet) == frame
     assert MessagePackCodec().decode(frame) == packet
+
+
+def test_chunk_is_exchanged_with_releases_that_announce_no_responses() -> None:
+    class ReleasedChunk(msgspec.Struct, array_like=True, tag=11):
+        transfer: int
+        index: int
+        size: int
+
+    encode, decode = msgspec.msgpack.encode, msgspec.msgpack.decode
+    assert decode(encode(ReleasedChunk(2, 0, 9)), type=env.Chunk) == env.Chunk(2, 0, 9)
+    assert decode(encode(env.Chunk(2, 0, 9, (5,))), type=ReleasedChunk) == ReleasedChunk(2, 0, 9)
 
 
 def test_fault_is_exchanged_with_releases_that_have_no_reason() -> None:
