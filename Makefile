@@ -10,7 +10,7 @@ INSTALL := sh .ci/venv $(PYTHON) $(VENV)
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-llm llm install test pytest acceptance clients replay docker-test seeds lint ruff mypy bench soak clean
+.PHONY: demo demo-llm llm install test pytest acceptance clients replay docker-test docs seeds lint ruff mypy bench soak clean
 
 demo: $(DEMO_READY)  ## five nodes evaluate a program together; the coordinator is killed mid-run
 	$(BIN)/python -m examples.demo
@@ -57,6 +57,13 @@ $(CLIENTS)/js/.ready: tests/clients/package.json
 
 docker-test: $(READY)  ## nodes in containers; needs a Docker engine, or: sh .ci/docker make docker-test
 	$(BIN)/python -m pytest -m docker tests/docker
+
+docs: .make/docs/.ready  ## the documentation site, in build/docs/site; fails on any warning
+	.make/docs/bin/python .ci/build_docs.py
+
+.make/docs/.ready: docs/requirements.txt
+	sh .ci/venv $(PYTHON) $(@D) -r $<
+	@touch $@
 
 # Simulations, one per line. `make test` runs a few seeds of each; `make seeds` runs SEEDS.
 SEEDED := tests/simulation/raft/test_seeds.py

@@ -20,7 +20,7 @@ from tests.docs.pages import PAGES, ROOT, Piece, anchors, blocks, code, links
 from tests.meshnode.server.standin import StandIn
 from tests.meshnode.server.test_app import routes_of
 
-LANGUAGES = {"sh", "python", "toml", "json", "nginx", "text"}
+LANGUAGES = {"sh", "python", "toml", "ini", "json", "nginx", "text"}
 SETTING = re.compile(r"MESHNODE_[A-Z][A-Z_]*[A-Z]")
 
 

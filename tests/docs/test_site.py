@@ -1,0 +1,64 @@
+"""The site covers every page and public name, and the pages that show whole programs are right."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import meshnode
+from tests.docs.pages import PAGES, ROOT, blocks
+
+DOCS = ROOT / "docs"
+
+
+def block_of(name: str, language: str) -> str:
+    (found,) = (one.text for one in blocks(DOCS / name) if one.language == language)
+    return found
+
+
+def pages_in(entry: Any) -> Iterator[Path]:
+    if isinstance(entry, str):
+        yield ROOT / entry
+    else:
+        for one in entry.values() if isinstance(entry, dict) else entry:
+            yield from pages_in(one)
+
+
+def test_the_navigation_lists_every_page_once() -> None:
+    navigation = tomllib.loads((DOCS / "site.toml").read_text())["project"]["nav"]
+    assert sorted(pages_in(navigation)) == sorted({*PAGES, *DOCS.rglob("*.md"), ROOT / "CHANGELOG.md"})
+
+
+def test_the_api_reference_has_every_public_name() -> None:
+    listed = {name for page in DOCS.glob("api/*.md") for name in re.findall(r"::: meshnode\.(\S+)", page.read_text())}
+    assert set(meshnode.__all__) - listed - set(vars(meshnode.errors)) == set()
+
+
+def test_the_package_and_the_docs_name_one_version() -> None:
+    version = meshnode.__version__
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == version
+    assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == version
+    assert f"meshnode-{version}-" in (DOCS / "installation.md").read_text()
+
+
+def test_the_tutorial_shows_the_program_that_it_runs() -> None:
+    assert (ROOT / "examples/tickets/app.py").read_text().endswith(block_of("tutorial.md", "python"))
+
+
+async def test_the_documented_provider_serves_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "shout.py").write_text(block_of("providers.md", "python"))
+    ((group, points),) = tomllib.loads(block_of("providers.md", "ini"))["project"]["entry-points"].items()
+    (installed := tmp_path / "shout-1.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: shout\nVersion: 1\n")
+    (installed / "entry_points.txt").write_text(f"[{group}]\nshout = {points['shout']}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    config = meshnode.Config(port=0, http=False, **tomllib.loads(block_of("providers.md", "toml")))
+    async with meshnode.Node(config) as node:
+        response = await node.models.chat("loud", "why not")
+        assert (response.text, response.usage.completion) == ("WHY NOT", 2)
+        assert [text async for text in node.models.stream("loud", "why")] == ["WHY"]
