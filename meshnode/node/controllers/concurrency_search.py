@@ -127,7 +127,8 @@ class ConcurrencySearch:
             return
         if now_s - took_s < self._stepped_s:
             return  # the limit changed while it ran
-        level = self._levels.setdefault(_level_of(concurrent), _Level(seen_s=now_s))
+        if (level := self._levels.get(at := _level_of(concurrent))) is None:
+            level = self._levels[at] = _Level(seen_s=now_s)
         if now_s - level.seen_s > HALF_LIFE_S / 10:
             level.settle(now_s)
         level.seen_s = max(now_s, level.seen_s)
@@ -173,7 +174,7 @@ class ConcurrencySearch:
 def _level_of(concurrent: float) -> int:
     """Return the level nearest to a concurrency."""
     above = bisect_left(_CALLS_OF, concurrent)
-    return min((above - 1, above), key=lambda level: (abs(_calls_of(level) - concurrent), level))
+    return above if abs(_calls_of(above) - concurrent) < abs(_calls_of(above - 1) - concurrent) else above - 1
 
 
 def _calls_of(level: int) -> int:
