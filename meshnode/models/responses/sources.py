@@ -13,7 +13,7 @@ from meshnode.errors import RemoteError
 from meshnode.models.responses.usage_types import Usage
 
 PAUSE_BYTES = 64 * 1024  # unread data above which a `PushSource` pauses its connection
-DELIVERIES_PER_ITERATION = 32  # about a millisecond
+DELIVERIES_PER_ITERATION = 8  # with 32, the first token of a new stream takes up to five times as long under load
 
 
 class ByteStream(Protocol):
