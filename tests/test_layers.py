@@ -48,6 +48,7 @@ DEFERRED = {
     "meshnode.models.limits.price_list": ("genai_prices",),
     "meshnode.runs.store": ("meshnode.runs.store",),
     "meshnode.backup.collect": ("meshnode.backup",),
+    "meshnode.cluster.invitations.exchange": ("cryptography.x509",),
     "meshnode.server.tls": ("cryptography.x509",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.

@@ -15,9 +15,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from meshnode.backup.collect import Backups
+from meshnode.cluster.invitations.service import Issuer
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.settings import PROFILES
 from meshnode.cluster.security.factory import open_security
+from meshnode.cluster.security.key_rotation import RotationParticipant, RotationStep
+from meshnode.core.host.saved_mesh import MESH_WIDE_SETTINGS
 from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.tracing import SpanRecorder
@@ -115,6 +118,8 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         )
         demos.serve()
         Backups(self.mesh, lambda: membership.mesh_id or "", config.data_dir).serve()
+        if secured is not None:
+            self._serve_key_requests(secured, bound)
         controllers = None if config.role == "client" else Controllers(self.mesh, config.controllers, config.data_dir)
         lm_cache = self._lm_cache()
         models = await self._models(membership, lm_cache if self.config.lm_cache else None)
@@ -212,6 +217,14 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         for name, listener in self.app.query_listeners.items() if self.app is not None else ():
             events.on_query(name, listener)
         return events
+
+    def _serve_key_requests(self, secured: MeshSecurity, bound: BoundSockets) -> None:
+        """Serve invitations and key rotation. A rotation revokes the open invitations."""
+        shared = {name: getattr(self.config, name) for name in MESH_WIDE_SETTINGS}
+        issuer = Issuer(self.mesh, self.identity, secured, self.config.data_dir, shared)
+        self.stack.push_async_callback(issuer.close)
+        issuer.serve(bound.network)
+        self.mesh.serve(RotationStep, RotationParticipant(secured, partial(issuer.store.revoke, None)).respond)
 
     def _replication(self, bound: BoundSockets) -> Replication:
         channel = bound.channels["coordination"]

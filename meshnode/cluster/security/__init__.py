@@ -4,7 +4,7 @@
     datagram_encryption  ChaCha20-Poly1305         replay_protection  rejects replayed datagrams
     claim_signing        Ed25519 signatures        certificates       optional CA and revocation
     peer_allowlist       CURVE keys by node        keyed_mesh         assembles the above for a node
-    factory              selects the security mode from a Config
+    factory              mode from a Config        key_rotation       replaces the key on all members
 
 There are three kinds of key:
 

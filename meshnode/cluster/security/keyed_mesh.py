@@ -16,7 +16,7 @@ from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.security.certificates import CERTIFICATE_FILE, load_certificate, read_certificate, read_revocation
 from meshnode.cluster.security.claim_signing import SignedAuthority
 from meshnode.cluster.security.datagram_encryption import SealedEnvelope
-from meshnode.cluster.security.keyfile import KeyFile, load_keys
+from meshnode.cluster.security.keyfile import ID_BYTES, KeyFile, format_keys, load_keys
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.cluster.security.peer_allowlist import PeerAllowlist
 from meshnode.core.audit import audit
@@ -85,6 +85,28 @@ class MeshSecurity:
             self._save_revocations()
             if expired := self.allowlist.review():
                 log.warning("certificates have expired", node_ids=expired)
+
+    @property
+    def mesh_id(self) -> str | None:
+        """The id of the mesh, or None until this node has joined."""
+        return None if self._membership is None else self._membership.mesh_id
+
+    def read_keys(self) -> KeyFile:
+        """Read the key file. Raises ConfigError."""
+        return load_keys(self._path)
+
+    def write_keys(self, content: KeyFile) -> None:
+        """Replace the key file, and reload it. Raises StorageError or ConfigError."""
+        try:
+            write_atomic(self._path, format_keys(content))
+        except OSError as error:
+            raise StorageError(f"{self._path} cannot be written: {error.strerror}") from None
+        self.reload()
+
+    def has_switched(self, node_id: str, key_id: str) -> bool:
+        """Return whether a member, if this node knows it, proves its membership with this key."""
+        record = None if self._membership is None else self._membership.record(node_id)
+        return record is None or record.admission[:ID_BYTES].hex() == key_id
 
     def reload(self) -> dict[str, Any]:
         """Reload the key file and certificate, and disconnect peers that are no longer admitted.

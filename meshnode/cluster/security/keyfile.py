@@ -85,7 +85,7 @@ class KeyFile:
 
 def make_key() -> MeshKey:
     """Generate a random key."""
-    return _key(secrets.token_bytes(SECRET_BYTES))
+    return key_of(secrets.token_bytes(SECRET_BYTES))
 
 
 def load_keys(path: Path) -> KeyFile:
@@ -119,7 +119,7 @@ def parse_keys(text: bytes, where: str) -> KeyFile:
                     headed = True
                 case ["key", key_id, secret] if headed:
                     register_secret(secret)
-                    key = _key(base64.b64decode(secret + "=" * (-len(secret) % 4), b"-_", validate=True))
+                    key = key_of(base64.b64decode(secret + "=" * (-len(secret) % 4), b"-_", validate=True))
                     if len(key.secret) != SECRET_BYTES or key.key_id != key_id:
                         raise ValueError
                     keys.append(key)
@@ -144,12 +144,17 @@ def _no_key_file(where: str, line: int) -> ConfigError:
 
 def save_keys(path: Path, content: KeyFile, *, new: bool = False) -> None:
     """Atomically write a key file with mode 0600. With `new`, never overwrite an existing file."""
+    write_secret(path, format_keys(content), new=new)
+
+
+def format_keys(content: KeyFile) -> bytes:
+    """Return the text of a key file, which `parse_keys` reads."""
     lines = [HEAD]
     lines += [f"key {key.key_id} {base64.urlsafe_b64encode(key.secret).decode().rstrip('=')}" for key in content.keys]
     if content.authority is not None:
         lines.append(f"ca {content.authority.hex()}")
     lines += [f"revoked {statement.hex()}" for statement in content.revoked]
-    write_secret(path, (_ABOUT + "\n".join(lines) + "\n").encode(), new=new)
+    return (_ABOUT + "\n".join(lines) + "\n").encode()
 
 
 def write_secret(path: Path, content: bytes, *, new: bool) -> None:
@@ -164,7 +169,8 @@ def write_secret(path: Path, content: bytes, *, new: bool) -> None:
         raise ConfigError(f"{path}: {(error.strerror or str(error)).lower()}; choose another path with --out") from None
 
 
-def _key(secret: bytes) -> MeshKey:
+def key_of(secret: bytes) -> MeshKey:
+    """Return the key with this secret."""
     return MeshKey(secret, hashlib.sha256(b"meshnode mesh key id\0" + secret).digest()[:ID_BYTES].hex())
 
 

@@ -33,13 +33,13 @@ RULES = {
     """,
     ("session", "POST"): "/sign-in /sign-out",
     ("program", "POST"): "/programs/{name}",
-    ("admin", "GET"): "/backup /members/{member}/{report} /models/keys",
+    ("admin", "GET"): "/backup /invitations /members/{member}/{report} /models/keys",
     ("admin", "POST"): """
         /advice /app/push /app/rollback /call /demos /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
         /detached-runs /detached-runs/{run}/{action} /jobs
         /programs/{name}/check-budget /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
-        /security/reload /security/revoke /variables/{name}
+        /invitations /invitations/revoke /security/reload /security/revoke /security/rotate /variables/{name}
     """,
     ("models", "GET"): "/v1/models /v1/models/{name}",
     ("models", "POST"): """
