@@ -11,6 +11,10 @@ from meshnode.cli.common.output import print_text
 
 #: name: "module:attribute" in this package, in the order of the help.
 COMMANDS = {
+    "up": "setup.commands:up",
+    "invite": "setup.invite:invite",
+    "join": "setup.commands:join",
+    "down": "setup.commands:down",
     "init": "apps.init:init",
     "start": "node.start:start",
     "leave": "apps.call:leave",
@@ -59,7 +63,7 @@ ALIASES = {"page": "dashboard"}
 
 #: The commands that `--help` lists, by heading.
 EVERYDAY = {
-    "Set up a mesh": ("start",),
+    "Set up a mesh": ("up", "invite", "join", "down"),
     "Run scripts and programs": ("submit", "logs", "runs", "eval", "optimize"),
     "Use models": ("models", "ask", "spend"),
     "Inspect the mesh": ("members", "dashboard", "doctor"),
@@ -67,7 +71,7 @@ EVERYDAY = {
 
 #: The headings of `--help-all`, keyed by the first command under each.
 HEADINGS = {
-    "init": "Start and stop",
+    "up": "Start and stop",
     "members": "Inspect the mesh",
     "submit": "Run scripts and programs",
     "models": "Use models",

@@ -19,7 +19,7 @@ JOB_VARIABLE = "_MESHNODE_JOB"
 FOLDER_VARIABLE = "_MESHNODE_JOB_FOLDER"
 SEED_VARIABLE = "_MESHNODE_JOB_SEED"
 #: These describe the host. Nothing else of the node's environment reaches a job.
-_HOST_VARIABLES = (
+HOST_VARIABLES = (
     *("PATH", "LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_VISIBLE_DEVICES"),
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"),
     *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
@@ -89,7 +89,7 @@ def remove_leftovers(folder: Path) -> None:
 
 def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the part of a node's environment that a job gets."""
-    given = {name: environment[name] for name in _HOST_VARIABLES if name in environment}
+    given = {name: environment[name] for name in HOST_VARIABLES if name in environment}
     return {name: value for name, value in given.items() if not url_secrets(value)}
 
 

@@ -71,12 +71,13 @@ def _command(name: str, documented: dict[str, set[str]], above: click.Context | 
     usage = " ".join(command.collect_usage_pieces(context)).replace("[OPTIONS] ", "").replace("[OPTIONS]", "")
     yield f"\n{'##' if above is None else '###'} {context.command_path}\n"
     yield f"`{f'{context.command_path} {usage}'.strip()}`\n"
-    yield cleandoc(command.help or "")
+    yield "\n\n".join(filter(None, [cleandoc(command.help or ""), command.epilog]))
     options = {
         ", ".join(one.opts[:1] if isinstance(one, RenamedOption) else one.opts + one.secondary_opts)
         + f" {one.make_metavar(context)}" * (not one.is_flag and not one.count): one.help
         for one in command.get_params(context)
-        if isinstance(one, click.Option) and not COMMON.intersection(one.opts) and not _is_mesh_option(one)
+        if isinstance(one, click.Option) and not one.hidden
+        if not COMMON.intersection(one.opts) and not _is_mesh_option(one)
     }
     path = context.command_path
     like = next((other for other, its in documented.items() if len(its & options.keys()) > MANY), None)

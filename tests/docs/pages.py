@@ -45,6 +45,12 @@ def blocks(page: Path) -> Iterator[Piece]:
             yield Piece(page, token.map[0] + 1 + is_fence, token.content, language)
 
 
+def readme_blocks(heading: str) -> list[str]:
+    """Return the fenced code blocks between a heading of the README and the next."""
+    section = (ROOT / "README.md").read_text().partition(f"# {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"^```\w+\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
+
+
 def _inline(page: Path) -> Iterator[tuple[int, Token]]:
     for token in tokens(page):
         if token.type == "inline" and token.map is not None:

@@ -1,90 +1,141 @@
-"""Runs the README's three-host walkthrough verbatim."""
+"""Follows the README word for word, with a wheel that is installed outside the checkout."""
 
 from __future__ import annotations
 
+import json
+import os
 import re
-import shlex
-import shutil
+import signal
 import subprocess
 import sys
+import tempfile
+import venv
 from collections.abc import Iterator
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT
-from tests.netns.conftest import ADDRESS, NAMES, Lab, in_lab
+from tests.docs.pages import ROOT, readme_blocks
+from tests.e2e.conftest import PATIENCE_S, processes_with
+from tests.netns.site import Site, open_site
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(900)]
 
-README = (ROOT / "README.md").read_text()
-LINE = re.compile(r"^    (?:host-(?P<host>[abc])\$ )?(?P<command>(?:pip|meshnode) .*?)\s*(?:#.*)?$", re.MULTILINE)
+INSTALL, SCRIPT, STAND_IN, ONE_MACHINE = readme_blocks("meshnode")
+(THREE_HOSTS,) = readme_blocks("From one laptop to three hosts")
+APP, EXAMPLES, EVALUATE = readme_blocks("Spreading an evaluation over the hosts")
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A new virtual environment with the wheel. No index is reachable, so it borrows the dependencies from this one."""
+    assert INSTALL.startswith("pip install '.[dspy]'")
+    folder = tmp_path_factory.mktemp("installed")
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=ROOT, check=True)
+    venv.create(environment := folder / "venv", symlinks=True)
+    python = environment / "bin/python"
+    install = ["-m", "uv", "pip", "install", "--offline", "--no-deps", "--no-cache", "--python", python]
+    subprocess.run([sys.executable, *install, *folder.glob("*.whl")], cwd=folder, check=True)
+    (packages,) = environment.glob("lib/*/site-packages")
+    (packages / "dependencies.pth").write_text("\n".join(one for one in sys.path if one.endswith("-packages")))
+    found = subprocess.check_output([python, "-c", "import meshnode; print(meshnode.__file__)"], cwd=folder, text=True)
+    assert Path(found.strip()).is_relative_to(environment)
+    return environment
+
+
+class Shell:
+    """A user's shell on one host, with an empty home and a project folder in it."""
+
+    def __init__(self, network: Site, host: str, installed: Path) -> None:
+        self._namespace, home = network.lab.namespace(host), network.lab.folder / host
+        self.folder = home / "project"
+        self.folder.mkdir(parents=True)
+        self._exports = ""
+        self._environment = {
+            "PATH": f"{installed}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            "HOME": str(home),
+            "TMPDIR": network.lab.temporary,
+            "LANG": "C.UTF-8",
+            "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+        }
+
+    def __call__(self, lines: str) -> str:
+        """Run lines, which must all succeed, and return their output. Exported variables persist."""
+        command = ["ip", "netns", "exec", self._namespace, "sh", "-ec", self._exports + lines]
+        with tempfile.TemporaryFile("w+") as output:  # a background process would hold a pipe open
+            code = subprocess.call(
+                command, stdout=output, stderr=output, cwd=self.folder, env=self._environment, timeout=3 * PATIENCE_S
+            )
+            output.seek(0)
+            text = output.read()
+        assert code == 0, f"{lines}\n{text}"
+        self._exports += "".join(re.findall(r"^export .*\n", lines, re.MULTILINE))
+        return text
+
+    def wait_for_model_server(self) -> None:
+        """Wait for the server on port 8000, which a person would not outrun."""
+        probe = "python -Ic 'import socket; print(socket.socket().connect_ex((\"127.0.0.1\", 8000)))'"
+        wait_until(lambda: self(probe) == "0\n", "the model server")
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Lab]:
-    """Three hosts that resolve each other's names, each with a directory of its own; no key, no settings."""
-    with in_lab(tmp_path, "local") as lab:
-        del lab.environment["MESHNODE_KEY_FILE"]
-        folders = [Path("/etc/netns", lab.namespace(name)) for name in NAMES]  # `ip netns exec` lays it over /etc
-        names = "127.0.0.1 localhost\n" + "".join(f"{ADDRESS[name]} host-{name}\n" for name in NAMES)
+def network(tmp_path: Path) -> Iterator[Site]:
+    with open_site(tmp_path, "lan") as opened:
         try:
-            for name, folder in zip(NAMES, folders, strict=True):
-                folder.mkdir(parents=True)
-                (folder / "hosts").write_text(names)
-                (tmp_path / name).mkdir()
-            yield lab
+            yield opened
         finally:
-            for folder in folders:
-                shutil.rmtree(folder, ignore_errors=True)
+            for pid in processes_with("TMPDIR", opened.lab.temporary):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
 
 
-def test_three_hosts_are_a_mesh_by_the_five_lines_of_the_readme(hosts: Lab) -> None:
-    section = README.partition("## From one laptop to three hosts\n")[2].partition("\n## ")[0]
-    first, keygen, *starts, evaluate, page = (match.groupdict() for match in LINE.finditer(section))
-    assert first["command"] == "pip install ."
-    assert [one["host"] for one in starts] == ["a", "b", "c"], "with the two above: five lines"
-    (app,) = re.findall(r"```python\n(import meshnode\n.*?)```", section, re.DOTALL)[:1]
-
-    run(hosts, "a", keygen["command"])
-    for name in NAMES:
-        (hosts.folder / name / "app.py").write_text(app)
-        if name != "a":
-            shutil.copy(hosts.folder / "a" / "mesh.key", hosts.folder / name)
-    for number, one in enumerate(starts, 1):
-        with (hosts.folder / f"{one['host']}.log").open("wb") as log:
-            hosts.processes[one["host"]] = subprocess.Popen(
-                command(hosts, one["host"], one["command"]),
-                stdout=log, stderr=log, cwd=hosts.folder / one["host"], env=hosts.variables(one["host"]),
-            )  # fmt: skip
-        wait_until(partial(sees, hosts, one["host"], number), f"{one['host']} to see {number}")
-
-    (hosts.folder / evaluate["host"] / "dev.jsonl").write_text('{"question": "ab", "answer": "AB"}\n' * 30)
-    assert "100.00" in run(hosts, evaluate["host"], evaluate["command"])
-    assert "http://127.0.0.1:7705/" in run(hosts, page["host"], page["command"])
+def test_one_machine_without_an_api_key(network: Site, installed: Path) -> None:
+    shell = Shell(network, "a", installed)
+    (shell.folder / "tune.py").write_text(SCRIPT)
+    shell(STAND_IN)
+    shell.wait_for_model_server()
+    *commands, down = ONE_MACHINE.splitlines()
+    _, first, second, page = map(shell, commands)
+    assert "team: accounts" in first
+    assert "team: accounts" in second
+    assert "demos" in json.loads((shell.folder / "results/best.json").read_text())
+    replay = json.loads(shell("meshnode runs wait last --json 2>/dev/null"))["replay"]
+    assert replay["replayed"] > replay["requested"] == 0
+    assert "http://127.0.0.1:7705/" in page
+    assert "has stopped" in shell(down)
 
 
-def command(lab: Lab, host: str, line: str) -> list[str]:
-    program, *arguments = shlex.split(line)
-    assert program == "meshnode"
-    return ["ip", "netns", "exec", lab.namespace(host), sys.executable, "-m", "meshnode", *arguments]
+def test_a_server_a_box_behind_nat_and_a_laptop_in_six_commands(network: Site, installed: Path) -> None:
+    network.sh("a", "iptables -A INPUT -i eth0 -p tcp --dport 7700 -j ACCEPT; iptables -A INPUT -i eth0 -j DROP")
+    network.add_nat("box", "10.77.0.2")
+    network.add_nat("laptop", "10.77.0.3")
+    server, box, laptop = (Shell(network, host, installed) for host in ("a", "box", "laptop"))
+    shells = {"server": server, "gpu-box": box, "laptop": laptop}
+    server(STAND_IN)
+    box("meshnode lm serve --port 8000 --model local-llama &")  # in place of vLLM
+    server.wait_for_model_server()
+    box.wait_for_model_server()
+    (laptop.folder / "tune.py").write_text(SCRIPT)
 
+    lines = THREE_HOSTS.splitlines()
+    assert len(lines) <= 6
+    output = ""
+    for line in lines:
+        host, _, command = line.partition("$ ")
+        printed = re.search(r"^meshnode join (\S+)$", output, re.MULTILINE)
+        output = shells[host](command.replace("TOKEN", printed[1]) if printed else command)
+    assert "team: accounts" in output
+    assert "demos" in json.loads((laptop.folder / "results/best.json").read_text())
 
-def run(lab: Lab, host: str, line: str) -> str:
-    done = subprocess.run(
-        command(lab, host, line),
-        capture_output=True, text=True, cwd=lab.folder / host, env=lab.variables(host), timeout=400,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    return done.stdout + done.stderr
-
-
-def sees(lab: Lab, host: str, count: int) -> bool:
-    try:
-        members = lab.ask(host, "/members")
-    except ConnectionError:
-        return False  # nobody listens yet
-    # A joining node returns an error instead of a list.
-    return isinstance(members, list) and [one["state"] for one in members] == ["alive"] * count
+    members = json.loads(laptop("meshnode members --json"))
+    assert sorted((one["role"], one["state"], "relay" in one) for one in members) == [
+        ("client", "alive", True),
+        ("node", "alive", False),
+        ("node", "alive", True),
+    ]
+    assert "local-llama" in laptop("meshnode models")
+    (laptop.folder / "app.py").write_text(APP)
+    (laptop.folder / "dev.jsonl").write_text(EXAMPLES)
+    assert "100.00" in laptop(EVALUATE.partition("\n")[2])

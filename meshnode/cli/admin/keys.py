@@ -1,5 +1,6 @@
 """The `keygen` and `keys` commands: create a mesh key, and rotate it without downtime.
 
+`keys rotate` does that on all connected nodes. The other commands are its steps, for key files that nodes cannot write.
 They edit the local key file and make local nodes reload it. On other machines, copy the file and run `meshnode keys
 reload` (or send SIGHUP). Finish each step everywhere before the next, and wait a few seconds between `use` and
 `remove`, so that all nodes have proved the new key to each other:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from meshnode.cluster.security.keyfile import KeyFile
 
 PATH = click.Path(path_type=Path)
+ROTATE_TIMEOUT_S = 180.0  # longer than all steps of a rotation may take
 
 
 def _or_saved_key(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path:
@@ -76,6 +78,26 @@ def keygen(out: Path, as_json: bool) -> None:
 @click.group()
 def keys() -> None:
     """List and change a mesh's keys while it runs."""
+
+
+@keys.command()
+@click.option("--exclude", metavar="HOST", multiple=True, help="Lock this member out of the mesh; repeatable.")
+@click.option("--force", is_flag=True, help="Rotate even if that costs the quorum or the secrets of a job.")
+@mesh_options
+@json_option
+def rotate(exclude: tuple[str, ...], force: bool, node: MeshConnection, as_json: bool) -> None:
+    """Replace the mesh key on all connected members.
+
+    Work continues meanwhile. A machine that is off or disconnected is locked out, until it joins with a new invitation.
+    """
+    result = post(node, "/security/rotate", {"exclude": exclude, "force": force}, timeout_s=ROTATE_TIMEOUT_S)
+    if as_json:
+        print_json(result)
+        return
+    print_status(f"the mesh key is now {result['key']} on: {', '.join(result['rotated'])}")
+    if result["left_out"]:
+        print_status(f"locked out: {', '.join(result['left_out'])}")
+    print_status("any other machine must join again with a new token from `meshnode invite`")
 
 
 @keys.command("list")

@@ -37,6 +37,8 @@ MESH_WIDE_ROUTES = frozenset(
         "/evaluate",
         "/event",
         "/events",
+        "/invitations",
+        "/invitations/revoke",
         "/members",
         "/models",
         "/models/keys",
@@ -47,6 +49,7 @@ MESH_WIDE_ROUTES = frozenset(
         "/query",
         "/raft",
         "/security/revoke",
+        "/security/rotate",
         "/tap",
         "/variables",
     }

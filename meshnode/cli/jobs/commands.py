@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +21,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.runs.control import attached_run
 from meshnode.cli.runs.detached import notify_option, print_run_status
+from meshnode.cli.setup.node_log import print_node_log
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -85,7 +88,7 @@ def submit(
         "by": user_at_host(),
     }
     known = local_secrets(node, dry_run=True)
-    packed = package(command, folder, options, known)
+    packed = _with_trailing_budget(package(command, folder, options, known))
     _report(packed)
     if here:
         from meshnode.cli.jobs.here import run_here
@@ -105,11 +108,16 @@ def submit(
 
 
 @click.command()
-@click.argument("run")
-@click.option("--follow", "-f", is_flag=True, help="Keep printing until the job ends or pauses.")
+@click.argument("run", required=False)
+@click.option("--follow", "-f", is_flag=True, help="Keep printing; for a job, until it ends or pauses.")
 @mesh_options
-def logs(run: str, follow: bool, node: MeshConnection) -> None:
-    """Print a job's output."""
+def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
+    """Print a job's output, or without RUN, this node's log."""
+    if run is None:
+        if node.is_explicit:
+            raise click.UsageError("a node's log can be read only on its own machine; for a job's output, give RUN")
+        print_node_log(follow=follow)
+        return
     if (attached := attached_run(run, node)) is not None:
         print_local_log(attached)
         return
@@ -131,13 +139,27 @@ def _values_of(names: tuple[str, ...]) -> dict[str, str]:
     return {name: os.environ[name] for name in names}
 
 
+def _with_trailing_budget(packed: Package) -> Package:
+    """Apply a `--budget-usd` that follows the script, unless it is the script's own. The script still receives it."""
+    import msgspec
+
+    request = packed.request
+    found = re.search(r"\0--budget-usd[\0=](\d*\.?\d+)(\0|$)", "\0".join(request.command))
+    if found is None or request.budget_usd is not None or request.script is None:
+        return packed
+    if re.search(rb"budget[-_]usd", (packed.folder / request.script).read_bytes()):
+        return packed
+    print_status(f"the job's budget is {found[1]} USD")
+    return replace(packed, request=msgspec.structs.replace(request, budget_usd=float(found[1])))
+
+
 def _report(packed: Package) -> None:
     from meshnode.cli.apps.deploy import describe_shipment
 
     print_status(describe_shipment(packed.request.project.files, packed.excluded))
     own = {flag for option in submit.params for flag in option.opts} & {"--budget-usd", "--secret", "--reuse", "--here"}
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
-        print_status(f"warning: {misplaced[0]} comes after the script, so it goes to the script and not to meshnode")
+        print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")
 
 
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:

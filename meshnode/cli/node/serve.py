@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -38,15 +39,18 @@ THREADS_S = 3.0
 HINT_DELAY_S = 1.0
 
 
-def serve(config: Config, log_format: LogFormat) -> None:
-    """Run a node until it leaves. Raises ConfigError and the errors of `Node`."""
+def serve(config: Config, log_format: LogFormat, registration: Path | None = None) -> None:
+    """Run a node until it leaves. Raises ConfigError and the errors of `Node`.
+
+    registration: the file for its registry entry, instead of one in the runtime directory.
+    """
     sys.stdout, sys.stderr = SafeTextStream(1), SafeTextStream(2)  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
     file_descriptors.raise_limit()
-    run(_serve(config))
+    run(_serve(config, registration))
 
 
-async def _serve(config: Config) -> None:
+async def _serve(config: Config, registration: Path | None) -> None:
     if config.data_dir is not None:
         refuse_if_in_use(config.data_dir)  # check first: the running node may own the ready file
     if config.ready_file is not None:
@@ -56,7 +60,7 @@ async def _serve(config: Config) -> None:
     try:
         reject_http_seeds(config.seeds, running())
         former_peer: str | None = None
-        while (former_peer := await _run_node(config, former_peer, stop_requested)) is not None:
+        while (former_peer := await _run_node(config, former_peer, stop_requested, registration)) is not None:
             if config.ready_file is not None:
                 clear_ready_file(config.ready_file)
             if config.data_dir is not None:
@@ -67,7 +71,9 @@ async def _serve(config: Config) -> None:
         raise MeshError(f"{error}{port_conflict_hint(running()) if is_taken else ''}") from None
 
 
-async def _run_node(config: Config, former_peer: str | None, stop_requested: asyncio.Event) -> str | None:
+async def _run_node(
+    config: Config, former_peer: str | None, stop_requested: asyncio.Event, registration: Path | None
+) -> str | None:
     """Run one node. Return a former peer's address if another node should replace it and join that peer."""
     node, rejoining = Node(config), asyncio.Event()
     node.former_mesh.seed, node.former_mesh.restart = former_peer, rejoining.set
@@ -81,7 +87,7 @@ async def _run_node(config: Config, former_peer: str | None, stop_requested: asy
             # By then, nodes started together have discovered each other.
             hint_timer = asyncio.get_running_loop().call_later(HINT_DELAY_S, _log_startup_hints, node)
             try:
-                await _run(node, stop_requested, rejoining)
+                await _run(node, registration, stop_requested, rejoining)
             finally:
                 hint_timer.cancel()
         else:
@@ -111,8 +117,9 @@ def _schedule_forced_exit() -> None:
     threading.Thread(target=end, name="end", daemon=True).start()
 
 
-async def _run(node: Node, *stops: asyncio.Event) -> None:
-    with registered(node.ready, node.token, node.model_key, node.shared_key.file if node.shared_key else None):
+async def _run(node: Node, registration: Path | None, *stops: asyncio.Event) -> None:
+    shared_key_file = node.shared_key.file if node.shared_key else None
+    with registered(node.ready, node.token, node.model_key, shared_key_file, path=registration):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
         _greet(node)

@@ -127,18 +127,19 @@ def redeem(token: Token, address: str, *, by: str, mesh_id: str | None = None) -
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # the token pins the key instead
     try:
         connection = socket.create_connection(split_address(address), TIMEOUT_S)
-    except OSError as error:
+    except (OSError, UnicodeError) as error:
+        reason = describe_failure(error) if isinstance(error, OSError) else "not a host name"
         raise JoinError(
-            f"cannot connect to the inviter at TCP {address} ({error.strerror or 'no response'}); check that its node "
+            f"cannot connect to the inviter at TCP {address} ({reason}); check that its node "
             "runs and its firewall allows that port, or give another address for it with --address"
         ) from None
-    wrong_peer = JoinError(
-        f"{address} is not the node that issued this token; give that node's address with --address, or get a new token"
-    )
     try:
         with closing(connection), context.wrap_socket(connection) as secured, secured.makefile("rb") as lines:
             if _node_id_in(secured.getpeercert(binary_form=True) or b"") != token.issuer:
-                raise wrong_peer
+                raise JoinError(
+                    f"{address} is not the node that issued this token; give that node's address with --address, or "
+                    "get a new token"
+                )
             secured.sendall(msgspec.json.encode(Redemption(token.secret, by[:200], mesh_id)) + b"\n")
             response: Grant | Denial = msgspec.json.decode(lines.readline(_MAX_RESPONSE_BYTES), type=Grant | Denial)
     except (OSError, *UNDECODABLE) as error:

@@ -5,7 +5,7 @@ Each node has an owner-only JSON file in the runtime directory:
     $MESHNODE_RUNTIME_DIR, else $XDG_RUNTIME_DIR/meshnode, else ~/.cache/meshnode/run
 
 It contains the `--ready-file` record, the token, the gateway's API key, and the process start time, which guards
-against PID reuse. Readers remove the files of dead processes.
+against PID reuse. Readers remove the files of dead processes. The node of `meshnode up` has its file in the saved mesh.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from meshnode.core.host.atomic_files import write_atomic
-from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.saved_mesh import REGISTRATION_FILE, load_saved_mesh, mesh_directory
 from meshnode.core.host.user_directories import home
 from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
@@ -61,10 +61,15 @@ class LocalNode(NamedTuple):
 
 @contextlib.contextmanager
 def registered(
-    ready: Mapping[str, Any], token: str, model_key: str | None = None, model_key_file: Path | None = None
+    ready: Mapping[str, Any],
+    token: str,
+    model_key: str | None = None,
+    model_key_file: Path | None = None,
+    *,
+    path: Path | None = None,
 ) -> Iterator[Path]:
     """Register a node for the duration of the block. `ready` is the `--ready-file` record."""
-    path = _nodes_dir() / f"{ready['node_id']}.json"
+    path = path or _nodes_dir() / f"{ready['node_id']}.json"
     secret = {"token": token, "model_key": model_key, "model_key_file": model_key_file and str(model_key_file)}
     write_private(path, {**ready, **secret, "started": process_start(int(ready["pid"]))})
     try:
@@ -76,12 +81,14 @@ def registered(
 def running() -> list[LocalNode]:
     """Return the running nodes sorted by name, removing stale entries."""
     found = []
-    for path in sorted(_nodes_dir().glob("*.json")):
+    entries = sorted(_nodes_dir().glob("*.json"))
+    for path in [*entries, *_saved_mesh_entry()]:
         record = read_private(path)
         if record is None or not {"pid", "started"} <= record.keys():
             continue
         if not is_running(record.get("pid"), record.get("started")):
-            path.unlink(missing_ok=True)
+            if path in entries:  # a saved mesh may be in a home directory that other hosts share
+                path.unlink(missing_ok=True)
         elif record.get("http"):
             names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint")
             values = {field: record.get(field) for field in names}
@@ -215,6 +222,13 @@ def _nodes_dir() -> Path:
     path = runtime_dir() / "nodes"
     path.mkdir(mode=0o700, exist_ok=True)
     return path
+
+
+def _saved_mesh_entry() -> list[Path]:
+    try:
+        return [mesh_directory() / REGISTRATION_FILE]
+    except ConfigError:  # this user has no home directory
+        return []
 
 
 def _same_address(one: str, other: str) -> bool:

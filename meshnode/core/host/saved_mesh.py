@@ -5,16 +5,17 @@ It is one owner-only directory, $MESHNODE_MESH_DIR, else $XDG_STATE_HOME/meshnod
 
     mesh.json    the settings of this machine's node    data/    the node's data directory
     mesh.key     the mesh key                           apps/    jobs and pushed apps
-    node.log     the node's log
+    node.log     the node's log                         node.json, process.json: the running node
 
 Commands read it at start-up, so this module imports nothing slow.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,10 @@ from meshnode.errors import ConfigError
 DIRECTORY_VARIABLE = "MESHNODE_MESH_DIR"
 #: Settings that must be the same on every member.
 MESH_WIDE_SETTINGS = ("gossip_profile", "gossip_transport")
+#: The node's entry in the registry. It is here because the runtime directory may be deleted when the user logs out.
+REGISTRATION_FILE = "node.json"
 _FILE = "mesh.json"
+_CONTENTS = (_FILE, "mesh.key", "data", "apps", "node.log", "node.log.1")
 _MAX_SEEDS = 8
 
 
@@ -77,9 +81,33 @@ class SavedMesh:
     def save(self) -> None:
         """Write `mesh.json`, creating the directory. Raises ConfigError."""
         content = {"settings": dict(self.settings), "working_directory": self.working_directory}
-        try:
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.create_directory()
+        with self._writing():
             write_atomic(self.directory / _FILE, f"{json.dumps(content, indent=2)}\n".encode())
+
+    def create_directory(self) -> None:
+        """Create the directory unless it exists. Raises ConfigError."""
+        with self._writing():
+            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def remove(self) -> None:
+        """Undo `save`. Raises ConfigError."""
+        with self._writing():
+            (self.directory / _FILE).unlink(missing_ok=True)
+
+    def archive(self, name: str) -> Path:
+        """Move the settings, key, data and log into a new subdirectory, and return it. Raises ConfigError."""
+        with self._writing():
+            (archive := self.directory / name).mkdir(mode=0o700)
+            for entry in reversed(_CONTENTS):  # the settings last, so that an interrupted move can be repeated
+                with contextlib.suppress(FileNotFoundError):
+                    (self.directory / entry).rename(archive / entry)
+        return archive
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
         except OSError as error:
             raise ConfigError(
                 f"{self.directory}: {error.strerror}; set {DIRECTORY_VARIABLE} to another directory"

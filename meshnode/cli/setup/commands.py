@@ -1,0 +1,247 @@
+"""The `up`, `join` and `down` commands, which manage the saved mesh and its background node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from meshnode.cli.common.options import json_option
+from meshnode.cli.common.output import print_json, print_pairs, print_status
+from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.setup.background import node_pid, run_in_foreground, serving_node, start_node, stop_node
+from meshnode.cli.setup.service import Service, service_for
+from meshnode.cli.setup.settings import (
+    DEFAULT_APPS,
+    SetupCommand,
+    accept_apps_option,
+    given_flags,
+    node_config,
+    with_flags,
+)
+from meshnode.core.addresses import BASE_PORT, has_port, is_loopback, join_address, split_address
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.saved_mesh import MESH_WIDE_SETTINGS, SavedMesh, load_saved_mesh, mesh_directory
+from meshnode.core.host.user_directories import unix_user
+from meshnode.errors import ConfigError, JoinError, MeshError
+
+if TYPE_CHECKING:
+    from meshnode.core.config.node import Config
+
+C = TypeVar("C", bound=Callable[..., Any])
+
+_ALL_FLAGS = "It also takes the other flags of `meshnode start`."
+
+
+def _run_options(command: C) -> C:
+    service = click.option("--service", is_flag=True, help="Run under systemd or launchd, and so also after a reboot.")
+    foreground = click.option("--foreground", is_flag=True, help="Run the node in this process, as in a container.")
+    return service(foreground(json_option(command)))
+
+
+@click.command(cls=SetupCommand, epilog=_ALL_FLAGS)
+@accept_apps_option
+@click.option("--unset", metavar="FLAG", multiple=True, help="Drop a saved flag, such as accept-apps; repeatable.")
+@_run_options
+def up(unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, **flags: Any) -> None:
+    """Start this machine's node in the background.
+
+    The first time, this founds a mesh. The node offers the models of local vLLM, llama.cpp and Ollama servers. Flags
+    are saved: a later `up` starts the node as before, and restarts it if you change a flag.
+    """
+    before = load_saved_mesh()
+    saved = with_flags(before or SavedMesh(mesh_directory()), given_flags(flags), unset)
+    launch = _Launch.checked(saved, service=service, foreground=foreground)
+    node = serving_node(saved)
+    if node is not None and saved == before and not service and not foreground:
+        _report(node, "is already running", launch, as_json=as_json)
+        return
+    is_new = saved.mesh_id is None and not launch.config.seeds
+    if not saved.key_file.exists() and not (is_new and "key_file" not in saved.settings):
+        raise ConfigError(f"the mesh key {saved.key_file} is missing; get it with `meshnode join TOKEN`")
+    launch.stop_running_node()
+    if saved != before:
+        saved.save()
+    try:
+        if not saved.key_file.exists():
+            _create_key(saved.key_file)
+        node = launch.start()
+    except MeshError as error:
+        if saved == before or node_pid(saved) is not None:
+            raise
+        if before is None:
+            saved.remove()
+            raise
+        before.save()
+        raise MeshError(f"{error}. The new flags are not saved: `meshnode up` starts it as before") from None
+    if node is not None:
+        _report(node, "founded a mesh" if is_new else "is up", launch, as_json=as_json)
+
+
+@click.command(cls=SetupCommand, epilog=_ALL_FLAGS)
+@click.argument("token", required=False, metavar="TOKEN")
+@accept_apps_option
+@click.option("--client", is_flag=True, help="Only submit work and use models, as on a laptop. Nothing runs here.")
+@click.option("--address", metavar="HOST[:PORT]", help="The inviter's address from here [the one in the token].")
+@_run_options
+def join(
+    token: str | None, client: bool, address: str | None, service: bool, foreground: bool, as_json: bool, **flags: Any
+) -> None:
+    """Join a mesh with a token from `meshnode invite`.
+
+    It needs only an outgoing connection to one TCP port of the inviter. The node then runs in the background, as after
+    `meshnode up`, and other commands find the mesh without flags.
+    """
+    from meshnode.cluster.invitations.exchange import redeem
+    from meshnode.cluster.invitations.token import parse_token
+    from meshnode.cluster.security.keyfile import parse_keys, save_keys
+    from meshnode.evaluation.run_writer import user_at_host
+
+    if token is None and flags["accept_apps"] not in (None, DEFAULT_APPS):  # `join --accept-apps TOKEN`
+        token, flags["accept_apps"] = flags["accept_apps"], DEFAULT_APPS
+    if token is None:
+        raise click.UsageError("Missing argument 'TOKEN'; `meshnode invite` prints one on a machine of the mesh")
+    invitation, given = parse_token(token), given_flags(flags)
+    if "key_file" in given:
+        raise click.UsageError("join fetches the mesh key; with a key file, use `meshnode up --mesh-key --seed`")
+    seed = _with_port(address, invitation.address) if address else invitation.address
+    given["seeds"] = list(dict.fromkeys([seed, *given.get("seeds", ())]))
+    if client:
+        given["role"] = "client"
+    if is_loopback(split_address(seed)[0]) and split_address(seed)[1] == given.get("port", BASE_PORT):
+        given["outbound_only"] = True  # a tunnel, which the node would otherwise take for its own port
+
+    before = load_saved_mesh()
+    saved = with_flags(before or SavedMesh(mesh_directory()), given)
+    _Launch.checked(saved, service=service, foreground=foreground).check_providers()  # before the token is spent
+    saved.create_directory()
+    try:
+        grant = redeem(invitation, seed, by=user_at_host(), mesh_id=saved.mesh_id)
+    except JoinError as error:
+        if before is not None and seed in before.settings.get("seeds", ()):
+            raise JoinError(f"{error}. This machine has joined before: `meshnode up` starts its node") from None
+        raise
+    saved = with_flags(saved, {name: value for name, value in grant.settings.items() if name in MESH_WIDE_SETTINGS})
+    launch = _Launch.checked(saved, service=service, foreground=foreground)
+    save_keys(saved.key_file, parse_keys(grant.key_file, "the inviter's key file"))
+    saved.save()
+    launch.stop_running_node()
+    try:
+        node = launch.start()
+    except MeshError as error:
+        raise MeshError(f"{error}. The mesh key is saved: retry with `meshnode up`, which needs no token") from None
+    if node is not None:
+        _report(node, "joined the mesh", launch, as_json=as_json)
+
+
+@click.command()
+@click.option("--leave", is_flag=True, help="Also leave the mesh for good, so that this machine can join another.")
+@json_option
+def down(leave: bool, as_json: bool) -> None:
+    """Stop this machine's background node.
+
+    It first finishes its tasks, and its jobs move to other hosts. A service is removed. The mesh stays saved, and
+    `meshnode up` starts the node again.
+    """
+    saved = load_saved_mesh()
+    if saved is None:
+        raise MeshError("no mesh is saved here, so there is no node to stop; `meshnode leave` stops one from `start`")
+    node = serving_node(saved)
+    remaining = post(node, "/leave").get("durability") if leave and node is not None else None
+    was_running = stop_node(saved, service_for(saved, install=False)) or node is not None
+    archive = saved.archive(time.strftime("left-%Y%m%d-%H%M%S")) if leave else None
+    if as_json:
+        print_json({"stopped": was_running, "archive": archive and str(archive)})
+    elif archive is None:
+        print_status(f"the node {'has stopped' if was_running else 'was not running'}; `meshnode up` starts it again")
+    else:
+        if remaining:
+            print_status(f"without this node, {remaining}")
+        elif node is None and saved.settings.get("role") != "client":
+            print_status("the node was not running, so if it had a vote, run `meshnode raft remove` on another machine")
+        print_status(f"this machine has left the mesh; its key and data are in {archive}, which you can delete")
+
+
+@dataclass(frozen=True)
+class _Launch:
+    """A validated way to run the saved mesh's node."""
+
+    saved: SavedMesh
+    config: Config
+    service: Service | None
+    foreground: bool
+
+    @classmethod
+    def checked(cls, saved: SavedMesh, *, service: bool, foreground: bool) -> _Launch:
+        if service and foreground:
+            raise click.UsageError("--service cannot be combined with --foreground")
+        return cls(saved, node_config(saved), None if foreground else service_for(saved, install=service), foreground)
+
+    def check_providers(self) -> None:
+        """Raise ConfigError if this shell lacks the key of a `--provider`."""
+        from meshnode.core.config.models import settings_of
+
+        settings_of(self.config)
+
+    def stop_running_node(self) -> None:
+        """Make way for the new node, which first needs the providers' keys."""
+        self.check_providers()
+        if not self.foreground:
+            stop_node(self.saved, service_for(self.saved, install=False))
+        elif (pid := node_pid(self.saved)) is not None:
+            raise MeshError(f"the node is already running (process {pid}); stop it first with `meshnode down`")
+
+    def start(self) -> LocalNode | None:
+        """Return the background node once it serves, or None when the node in this process has stopped."""
+        if not self.foreground:
+            return start_node(self.saved, self.config, self.service)
+        run_in_foreground(self.saved, self.config)
+        return None
+
+
+def _create_key(path: Path) -> None:
+    from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+
+    save_keys(path, KeyFile((make_key(),)), new=True)
+
+
+def _with_port(address: str, default: str) -> str:
+    return address if has_port(address) else join_address(address.strip("[]"), split_address(default)[1])
+
+
+def _report(node: LocalNode, outcome: str, launch: _Launch, *, as_json: bool) -> None:
+    """Print what the running node does, above all whether it runs other people's code."""
+    values = get(node, "/config")["values"]
+    is_client = values["role"] == "client"
+    accepts_apps = values["accept_apps"] is not None and not is_client
+    models = sorted({one["model"] for one in get(node, "/models") if one["node_id"] == node.node_id})
+    if as_json:
+        identity = {"name": node.name, "mesh_id": node.mesh_id, "pid": node.pid, "role": values["role"]}
+        service_file = launch.service and str(launch.service.file)
+        print_json(
+            identity | {"accepts_apps": accepts_apps, "models": models, "dashboard": node.url, "service": service_file}
+        )
+        return
+    print_status(f"{node.name} {outcome}{' as a client' if is_client else ''}")
+    if accepts_apps:
+        apps = f"on: every member of the mesh can run code here, as {unix_user()}"
+    else:
+        apps = f"off: no jobs run here{'' if is_client else '; to allow them: meshnode up --accept-apps'}"
+    offered = ", ".join(models) or "none here; to offer a vendor's: meshnode up --provider openai"
+    service = launch.service
+    print_pairs(
+        {
+            "accept apps": apps,
+            **({} if is_client else {"models": offered}),
+            "dashboard": f"{node.url}/",
+            "runs": f"as the {service.manager} service {service.name}"
+            if service
+            else "in the background, until reboot",
+        }
+    )
+    next_step = "`meshnode submit SCRIPT` runs a job" if is_client else "`meshnode invite` adds a machine"
+    print_status(f"{next_step}, `meshnode logs` shows the node's log, and `meshnode down` stops it")

@@ -1,0 +1,78 @@
+"""The log file of the background node: JSON lines, mixed with whatever its process printed."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from meshnode.cli.common.output import print_line
+from meshnode.core.host.private_files import private_opener
+from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.errors import ConfigError, MeshError
+
+#: A larger log is moved to `node.log.1` before the node starts.
+ROTATE_BYTES = 16 << 20
+_ERROR = "error: "
+_POLL_S = 0.2
+
+
+def prepare(path: Path) -> int:
+    """Rotate a large log, create a missing one owner-only, and return its size. Raises ConfigError."""
+    try:
+        if path.exists() and path.stat().st_size > ROTATE_BYTES:
+            path.replace(path.with_name(f"{path.name}.1"))
+        with open(path, "ab", opener=private_opener) as file:
+            return file.tell()
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}; make it writable") from None
+
+
+def fatal_error(path: Path, offset: int) -> str | None:
+    """Return the error with which the node exited, if it has logged one after `offset`."""
+    with path.open("rb") as file:
+        file.seek(offset)
+        last = file.read().decode(errors="replace").removesuffix("\n").rpartition("\n")[2]
+    return last.removeprefix(_ERROR) if last.startswith(_ERROR) else None
+
+
+def print_node_log(*, follow: bool) -> None:
+    """Print the log as text. follow: keep printing, also across restarts."""
+    saved = load_saved_mesh()
+    if saved is None or not saved.log_file.exists():
+        raise MeshError("no node of `meshnode up` or `join` has a log here; for a job's output: meshnode logs last")
+    for line in _lines(saved.log_file, follow=follow):
+        for part in readable(line).split("\n"):
+            print_line(part)
+
+
+def readable(line: str) -> str:
+    """Format a JSON record as "time level event name=value", with any traceback below. Other lines stay as they are."""
+    try:
+        match json.loads(line):
+            case {"timestamp": str(timestamp), "level": str(level), "event": event, **fields}:
+                traceback = "".join(f"\n    {part}" for part in str(fields.pop("exception", "")).splitlines())
+                details = "".join(f" {name}={json.dumps(value, ensure_ascii=False)}" for name, value in fields.items())
+                message = " ".join(str(event).splitlines())
+                return f"{timestamp[:19]}Z {level:<7} {message}{details}{traceback}"
+    except (ValueError, RecursionError):
+        pass
+    return line
+
+
+def _lines(path: Path, *, follow: bool) -> Iterator[str]:
+    while True:
+        with path.open("rb") as file:
+            while True:
+                line = file.readline()
+                if line.endswith(b"\n") or (line and not follow):
+                    yield line.decode(errors="replace").rstrip("\n")
+                    continue
+                if not follow:
+                    return
+                if path.exists() and not os.path.samestat(path.stat(), os.fstat(file.fileno())):
+                    break  # it was rotated
+                file.seek(-len(line), os.SEEK_CUR)
+                time.sleep(_POLL_S)

@@ -1,0 +1,112 @@
+"""The flags of `up` and `join`, and how they become the saved mesh's settings and its node's configuration."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from meshnode.cli.node.options import SettingsCommand, load
+from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, MESH_WIDE_SETTINGS, SavedMesh
+from meshnode.errors import ConfigError
+
+if TYPE_CHECKING:
+    from meshnode.core.config.node import Config
+
+#: The value of `--accept-apps` without a folder.
+DEFAULT_APPS = "default"
+#: The flags of `start` that the help shows.
+_SHOWN = ("name", "providers", "model_urls", "tags", "port", "advertise")
+#: Flags that tie the node to the current directory: an app is imported from it, and a file may have relative paths.
+_NEED_FOLDER = {"app", "file"}
+
+
+accept_apps_option = click.option(
+    "--accept-apps",
+    metavar="[DIR]",
+    is_flag=False,
+    flag_value=DEFAULT_APPS,
+    help="Run jobs and pushed apps. Every member of the mesh can then run code here, as you.",
+)
+
+
+class SetupCommand(SettingsCommand):
+    """A command that takes all flags of `start`, but shows only the common ones. Read them with `given_flags`."""
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """Return the command's own parameters, followed by those of `start`."""
+        inherited = {option.name for option in SettingsCommand(None).params} - {"accept_apps"}
+        parameters = super().get_params(ctx)
+        for option in parameters:
+            if isinstance(option, click.Option) and option.name in inherited:
+                option.hidden = option.name not in _SHOWN
+        return sorted(parameters, key=lambda one: one.name in inherited or one.name == "help")
+
+
+def given_flags(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the flags that were typed, as JSON values with absolute paths."""
+    context = click.get_current_context()
+    typed = (name for name in values if context.get_parameter_source(name) is ParameterSource.COMMANDLINE)
+    given = {name: values[name] for name in typed}
+    if given.get("accept_apps", DEFAULT_APPS) != DEFAULT_APPS:
+        given["accept_apps"] = Path(given["accept_apps"])
+    return {name: _as_json(value) for name, value in given.items()}
+
+
+def with_flags(saved: SavedMesh, given: Mapping[str, Any], unset: Collection[str] = ()) -> SavedMesh:
+    """Return the saved mesh with these flags added, and those named in `unset` removed. Raises ConfigError."""
+    removed = set(map(_setting_of, unset))
+    settings = {name: value for name, value in saved.settings.items() if name not in removed} | dict(given)
+    folder = os.getcwd() if given.keys() & _NEED_FOLDER else saved.working_directory
+    changed = replace(saved, settings=settings, working_directory=folder if settings.keys() & _NEED_FOLDER else None)
+    config = node_config(changed)
+    if config.role == "client" and "accept_apps" in settings:
+        raise ConfigError("a client runs no code, so it cannot accept apps; leave out --client or --accept-apps")
+    # Clients read these from the saved mesh, also if the node got them from its environment.
+    shared = {name: getattr(config, name) for name in MESH_WIDE_SETTINGS if config.sources[name] != "default"}
+    return replace(changed, settings=settings | shared)
+
+
+def node_config(saved: SavedMesh) -> Config:
+    """Enter the node's working directory, and return its configuration. Raises ConfigError.
+
+    The saved flags override the environment and the configuration file, which override the defaults of `up`.
+    """
+    if DIRECTORY_VARIABLE in os.environ:
+        os.environ[DIRECTORY_VARIABLE] = str(saved.directory)  # it may be relative
+    try:
+        os.chdir(saved.working_directory or "/")
+    except OSError as error:
+        raise ConfigError(
+            f"the node's folder {saved.working_directory}: {error.strerror}; give --app or --config again in its new "
+            "folder, or remove them with --unset"
+        ) from None
+    settings = {**saved.settings, "key_file": saved.key_file, "data_dir": saved.data_dir, "http": True}
+    file = Path(settings.pop("file")) if "file" in settings else None
+    if settings.get("accept_apps") == DEFAULT_APPS:
+        settings["accept_apps"] = saved.directory / "apps"
+    config = load(file, **settings)
+    if config.role == "client":
+        return config
+    wildcard = "::" if any(seed.startswith("[") for seed in config.seeds) else "0.0.0.0"
+    defaults = {"bind": wildcard, "discover_models": True}
+    return load(file, **settings, **{name: on for name, on in defaults.items() if config.sources[name] == "default"})
+
+
+def _setting_of(flag: str) -> str:
+    names = {spelling: option.name for option in SettingsCommand(None).params for spelling in option.opts}
+    name = (names | {"--client": "role"}).get(f"--{flag.lstrip('-')}")
+    if name is None:
+        raise ConfigError(f"--unset {flag}: there is no such flag; write for example --unset accept-apps")
+    return name
+
+
+def _as_json(value: Any) -> Any:
+    if isinstance(value, Path):
+        return str(value.expanduser().absolute())
+    return list(value) if isinstance(value, tuple) else value

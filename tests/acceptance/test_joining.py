@@ -1,0 +1,133 @@
+"""The life of a mesh that is run with `up`, `invite`, `join` and `down`. Each machine is a home directory."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from meshnode.cli.setup.commands import down, up
+from tests.e2e.conftest import PATIENCE_S, processes_with
+from tests.meshnode.cli.setup.conftest import home as home
+from tests.support.commands import COMMANDS, ROOT
+from tests.support.ports import free_base
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(900)
+
+
+class Machine:
+    def __init__(self, home: Path) -> None:
+        self.home, self.flags = home, f"--name {home.name} --port {free_base()}"
+        (home / "run").mkdir(parents=True)
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("XDG_")}
+        self.environment = inherited | {"HOME": str(home), "XDG_RUNTIME_DIR": str(home / "run")}
+        self.environment |= {"PYTHONPATH": str(ROOT), "MESHNODE_BIND": "127.0.0.1", "MESHNODE_RUNTIME_DIR": ""}
+
+    def __call__(self, line: str, *, code: int = 0) -> str:
+        """Run a command, and return its stdout followed by its stderr."""
+        done = COMMANDS.run(*line.split(), env=self.environment, cwd=self.home, timeout_s=2 * PATIENCE_S)
+        assert done.returncode == code, done.stdout + done.stderr
+        assert not code or len(done.stderr.splitlines()) == 1, done.stderr
+        return done.stdout + done.stderr
+
+    def json(self, line: str):
+        return json.loads(self(f"{line} --json").splitlines()[0])
+
+    def alive(self) -> list[str]:
+        return [one["name"] for one in self.json("members") if one["state"] == "alive"]
+
+
+def kill_nodes(home: Path) -> None:
+    for pid in processes_with("HOME", str(home)):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[list[Machine]]:
+    created = [Machine(tmp_path / name) for name in ("server", "box", "laptop")]
+    yield created
+    for machine in created:
+        kill_nodes(machine.home)
+
+
+def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine]) -> None:
+    server, box, laptop = machines
+    assert "on: every member" in server(f"up --accept-apps --gossip-profile local {server.flags}")
+    shutil.rmtree(server.home / "run")  # as when its user logs out
+    assert "server is already running" in server("up")
+
+    token = server.json("invite")["token"]
+    assert "mistyped" in box(f"join {token[:-3]}", code=2)
+    assert "The mesh key is saved" in box(f"join {token} {box.flags} --app missing:app", code=1)
+    assert "off: no jobs run here" in box("up --unset app")
+    assert "already used" in laptop(f"join {token}", code=1)
+
+    assert "founded a mesh" in laptop(f"up {laptop.flags}")
+    token = box.json("invite")["token"]
+    assert "down --leave" in laptop(f"join {token} --client", code=1)
+    assert (Path(laptop.json("down --leave")["archive"]) / "mesh.key").exists()
+    assert "joined the mesh as a client" in laptop(f"join {token} --client {laptop.flags}")
+    wait_until(lambda: server.alive() == laptop.alive() == ["box", "laptop", "server"], "all three to meet")
+
+    revoked = server.json("invite")["id"]
+    laptop(f"invite --revoke {revoked}")
+    assert [one["status"] for one in laptop.json("invite --list")] == ["used", "used", "revoked"]
+    assert 'action="invitation.use"' in server("logs")
+
+    laptop.environment["MY_SECRET"] = "made-up-secret"
+    laptop("submit --name waiting --secret MY_SECRET -- sleep 600")
+    assert "has secrets under the current key" in laptop("keys rotate", code=1)
+    laptop("runs cancel waiting")
+    assert "no majority" in laptop("keys rotate --exclude server --exclude box", code=1)
+
+    box("down")
+    assert "box" not in box.alive(), "commands reach the saved mesh without a node"
+    rotation = laptop.json("keys rotate")
+    assert (rotation["rotated"], rotation["left_out"]) == (["laptop", "server"], ["box"])
+    box(f"join {laptop.json('invite')['token']}")
+
+    assert server.json("up --unset accept-apps")["accepts_apps"] is False
+    wait_until(lambda: server.alive() == laptop.alive() == ["box", "laptop", "server"], "all three to meet again")
+    for machine in reversed(machines):
+        assert machine.json("down")["stopped"]
+        wait_until(lambda home=machine.home: not processes_with("HOME", str(home)), "its processes to end")
+
+
+SYSTEMCTL = f"""#!{sys.executable}
+import configparser, shlex, subprocess, sys, os
+
+if "enable" in sys.argv:
+    unit = configparser.ConfigParser()
+    unit.read(os.path.expanduser("~/.config/systemd/user/" + sys.argv[-1]))
+    settings = unit["Service"]
+    command = ["/bin/sh", "-ac", '. "$0"; exec "$@"', settings["EnvironmentFile"], *shlex.split(settings["ExecStart"])]
+    with open(settings["StandardOutput"].removeprefix("append:"), "ab") as log:
+        subprocess.Popen(command, env={{}}, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+"""
+
+
+def test_a_node_runs_from_nothing_but_its_unit(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "bin/systemctl").write_text(SYSTEMCTL)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setenv("OPENAI_API_KEY", "made-up-1234")
+    monkeypatch.setenv("OPENAI_BASE_URL", f"http://127.0.0.1:{free_base()}/v1")
+    try:
+        up.main(["--service", "--json", "--provider=openai", "--port=0", "--bind=127.0.0.1"], standalone_mode=False)
+        started = json.loads(capsys.readouterr().out)
+        assert (started["models"], Path(started["service"]).exists()) == (["openai/*"], True)
+        down.main([], standalone_mode=False)
+        assert not Path(started["service"]).exists()
+        wait_until(lambda: not processes_with("HOME", str(home)), "the node to end")
+    finally:
+        kill_nodes(home)

@@ -1,0 +1,29 @@
+"""The arguments of `submit` that follow the script."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from meshnode.cli.jobs.commands import _with_trailing_budget
+from meshnode.jobs.request import package
+
+
+@pytest.mark.parametrize(
+    ("script", "arguments", "given", "expected"),
+    [
+        ("import dspy", "--budget-usd 20", None, 20),
+        ("import dspy", "--rounds 3 --budget-usd=0.5", None, 0.5),
+        ("import dspy", "--budget-usd 20", 5, 5),
+        ("import dspy", "--budget-usd lots", None, None),
+        ("parser.add_argument('--budget-usd')", "--budget-usd 20", None, None),
+    ],
+)
+def test_a_budget_after_the_script_applies_unless_it_is_the_scripts_own(
+    tmp_path: Path, script: str, arguments: str, given: float | None, expected: float | None
+) -> None:
+    (tmp_path / "tune.py").write_text(script)
+    command = ["tune.py", *arguments.split()]
+    request = _with_trailing_budget(package(command, tmp_path, {"budget_usd": given})).request
+    assert (request.budget_usd, request.command) == (expected, command)
