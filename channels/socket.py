@@ -5,7 +5,8 @@ slow timer per loop catches any missed edge.
 
 A drain yields to the loop after `budget` packets or `budget_s` seconds. A packet limit alone is not enough, because
 handling sixty packets can take milliseconds. When an urgent socket has input, the others yield after their current
-packet.
+packet. Both limits apply to each peer, up to `MAX_DRAIN_S` in all: packets from many peers are not one flood, and a
+loop iteration for every few of them costs as much as handling them.
 
 ZeroMQ reads a socket's peers round-robin. If two sockets both have input, their rounds are kept in step; otherwise
 peers on the less crowded socket would be read more often.
@@ -27,6 +28,7 @@ from channels.timer_alignment import next_aligned_time
 SAFETY_S = 0.5
 #: Beyond this many urgent descriptors, polling them costs more than prioritization gains.
 MAX_URGENT = 64
+MAX_DRAIN_S = 0.001
 #: Pause after a socket has used its share of loop time; also its burst allowance.
 THROTTLE_S = 0.001
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -60,6 +62,7 @@ class LoopSocket:
         self.drained = self.drained_one = drained
         self._budget = budget
         self._budget_s = budget_s
+        self._max_budgets = round(MAX_DRAIN_S / budget_s) if budget_s else 1
         self._share = share
         self._left_s = THROTTLE_S  # remaining loop time budget
         self._counted_at = 0.0  # when `_left_s` was last brought up to date
@@ -145,8 +148,9 @@ class LoopSocket:
         socket, take, clock = self.socket, self._take, time.monotonic
         alone = self._single and not after_one  # recent packets arrived singly
         until = 0.0 if alone else clock() + self._budget_s
-        taken = 0
-        while taken < self._budget:
+        taken, budget = 0, self._budget
+        peers: set[bytes] = set()
+        while taken < budget:
             # Skip the first poll if the last wake-up had input, as this one probably does too.
             should_poll = taken < POLLED_READS and (taken or after_one or not self._had_input)
             if should_poll and not zmq_poll(self._items, 0):
@@ -180,6 +184,10 @@ class LoopSocket:
                 # The response has already been sent.
                 alone, until = False, clock() + self._budget_s
                 continue
+            if first not in peers and len(peers) < self._max_budgets:
+                if peers:
+                    budget, until = budget + self._budget, until + self._budget_s
+                peers.add(first)
             if clock() > until or self._is_urgent_elsewhere():
                 break
         self._single = taken <= 1 and not after_one

@@ -26,7 +26,7 @@ from channels.transport import ChannelName
 
 LATER_S = 1.0
 #: A sweep visits every pending call, so with thousands of them it runs less often: after this long for each.
-GAP_PER_CALL_S = 25e-6
+GAP_PER_CALL_S = 50e-6
 
 
 class TimeoutSweep:
@@ -76,7 +76,7 @@ class TimeoutSweep:
 
     def _sweep(self) -> None:
         now, delivery = time.monotonic(), self._sending.delivery
-        if now < self._swept_at + min(MAX_SWEEP_GAP_S / 2, GAP_PER_CALL_S * len(self._pending.calls)):
+        if now < self._swept_at + min(0.9 * MAX_SWEEP_GAP_S, GAP_PER_CALL_S * len(self._pending.calls)):
             self._sending.unblock()
             self._alarm.set()
             return

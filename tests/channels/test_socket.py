@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 import zmq
@@ -47,6 +48,19 @@ async def test_a_drain_is_bounded_in_packets_and_in_time(pair: Pair, budget: int
     loop_socket.close()
     assert taken == [str(number).encode() for number in range(40)]
     assert len(turns) >= 10
+
+
+@pytest.mark.parametrize(("peers", "expected"), [(1, 2), (3, 6), (40, 8)])
+async def test_each_peer_has_a_budget_up_to_a_total(pair, monkeypatch, peers, expected):
+    monkeypatch.setattr("channels.socket.MAX_DRAIN_S", 4 * 60.0)
+    taken, turns, (left, right) = [], [0], pair
+    for number in range(40):
+        left.send(b"peer %d" % (number % peers))
+    loop = asyncio.get_running_loop()
+    loop_socket = LoopSocket(right, loop, taken.append, lambda: turns.append(len(taken)), budget=2, budget_s=60.0)
+    await until(lambda: len(taken) == 40)
+    loop_socket.close()
+    assert max(after - before for before, after in pairwise(turns)) == expected
 
 
 async def test_urgent_input_waits_for_at_most_one_bulk_packet(pair: Pair) -> None:
