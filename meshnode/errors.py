@@ -126,9 +126,18 @@ class Overloaded(MeshError):
 
 
 class BudgetUsedUp(MeshError):
-    """The model budget is exhausted and must be raised."""
+    """The model budget is exhausted and must be raised.
+
+    run_id: the run whose own budget it is; empty for a budget that runs share, or if the sender did not say.
+    """
 
     code = "budget_used_up"
+    run_id = ""
+
+    def __init__(self, message: str, *, retry_after_s: float = 0.0, reason: str = "", run_id: str = "") -> None:
+        super().__init__(message, retry_after_s=retry_after_s, reason=reason)
+        self.run_id = run_id
+
     category = Category.SETTING
     http_status = 402
     advice = "Raise it with `meshnode models limit`, or wait for a daily or monthly budget to reset."

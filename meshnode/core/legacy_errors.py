@@ -11,6 +11,7 @@ from meshnode.errors import BudgetUsedUp, MeshError
 from meshnode.recovery import Reason
 
 _BUDGET_USED_UP = re.compile(r"the budget of .+? is used up[^\n]*")
+_RUN_BUDGET = re.compile(r"the budget of run (\S+) is used up")
 _MODEL_ENDPOINT = re.compile(r"the model server|[^\s/:]+/\S+: ")
 _REASONS = {
     "it was sent a state but takes none": Reason.TAKES_NO_STATE,
@@ -23,6 +24,11 @@ _REASONS = {
 def reason_of(error: MeshError) -> str:
     """Return an error's reason. If its sender gave none, infer it from the message."""
     return error.reason or next((reason for text, reason in _REASONS.items() if text in str(error)), "")
+
+
+def run_of(error: BudgetUsedUp) -> str:
+    """Return the run whose own budget is used up, if any. If its sender gave none, infer it from the message."""
+    return error.run_id or (found[1] if (found := _RUN_BUDGET.search(str(error))) else "")
 
 
 def budget_error_in(message: str) -> BudgetUsedUp | None:

@@ -29,7 +29,9 @@ def budget_error_of(error: TaskError | None) -> BudgetUsedUp | None:
         return None
     if not error.code:
         return budget_error_in(error.message)
-    return BudgetUsedUp(error.refusal or error.message) if error.code == BudgetUsedUp.code else None
+    if error.code != BudgetUsedUp.code:
+        return None
+    return BudgetUsedUp(error.refusal or error.message, run_id=error.run_id)
 
 
 def budget_error_in_reply(reply: TaskReply) -> BudgetUsedUp | None:

@@ -89,7 +89,9 @@ class DirectRequests:
             raise
         if not state.admitted.done():
             refusal = error_of(task.result().body or b"")
-            raise (BudgetUsedUp if refusal.get("reason") == BudgetUsedUp.code else InvalidInput)(refusal["message"])
+            if refusal.get("reason") == BudgetUsedUp.code:
+                raise BudgetUsedUp(refusal["message"], run_id=refusal.get("run_id", ""))
+            raise InvalidInput(refusal["message"])
         return settle
 
     async def aclose(self) -> None:

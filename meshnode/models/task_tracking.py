@@ -53,7 +53,7 @@ async def tracked(call: Call, response: Awaitable[Answer]) -> Answer:
 
 def _refusal(error: BaseException, verdict: Verdict) -> Refusal | None:
     if isinstance(error, BudgetUsedUp):
-        return Refusal(error.code, str(error))
+        return Refusal(error.code, str(error), error.run_id)
     if not isinstance(error, MeshError) or not verdict.is_outage:
         return None
     return Refusal(Reason.NO_SUCH_MODEL if verdict is Verdict.MISSING else error.code, str(error))

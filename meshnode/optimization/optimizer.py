@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Any, Unpack
@@ -18,11 +18,11 @@ from uuid import uuid4
 import msgspec
 from msgspec.structs import replace
 
-from meshnode.core.legacy_errors import reason_of
+from meshnode.core.legacy_errors import reason_of, run_of
 from meshnode.core.task_context import scored_run
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.budget import account_of_run, within_budget
+from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
@@ -31,6 +31,7 @@ from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
+from meshnode.optimization.concurrency import run_all
 from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated
 from meshnode.optimization.history import History
 from meshnode.optimization.instruction_diff import diff_instructions
@@ -164,7 +165,7 @@ class Optimizer:
 
     def _is_own(self, error: BudgetUsedUp) -> bool:
         """Whether the run's own budget ended it, and there is a result."""
-        return 0 in self.done and account_of_run(self._run_id) in str(error)
+        return 0 in self.done and run_of(error) == self._run_id
 
     async def _search(self) -> None:
         candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
@@ -199,8 +200,8 @@ class Optimizer:
                 )
             if not candidate.collect and key not in self._by_state:
                 fresh.setdefault(key, number)
-        limit = asyncio.Semaphore(self._request.parallel or MIN_LANES)
-        await _run_all(self._collect(number, one, limit) for number, one in candidates.items() if one.collect)
+        collecting = [partial(self._collect, number, one) for number, one in candidates.items() if one.collect]
+        await run_all(collecting, self._request.parallel or MIN_LANES)
         await self._race({number: candidates[number] for number in fresh.values()})
         self._by_state |= {key: self.done[number] for key, number in fresh.items()}
         for number, candidate in candidates.items():
@@ -210,8 +211,8 @@ class Optimizer:
             await self._history.add_scores([self.done[number] for number in candidates])
         return [self.done[number] for number in candidates]
 
-    async def _collect(self, number: int, candidate: Candidate, limit: asyncio.Semaphore) -> None:
-        async with limit, self._opened({number: candidate}) as evaluations:
+    async def _collect(self, number: int, candidate: Candidate) -> None:
+        async with self._opened({number: candidate}) as evaluations:
             if number not in self.done:
                 await self._finish(await self._run_in_full(number, candidate, evaluations[number]))
 
@@ -503,10 +504,3 @@ def _prompt_prefix(candidate: Candidate) -> list[bytes]:
 def _repeat(number: int, candidate: Candidate, same: Trial) -> Trial:
     note = f"{candidate.note}, as {same.number}".lstrip(", ")
     return replace(same, number=number, candidate=replace(candidate, note=note))
-
-
-async def _run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run coroutines concurrently to their end, so that paid rows are kept, and then raise the first failure."""
-    for outcome in await asyncio.gather(*work, return_exceptions=True):
-        if outcome is not None:
-            raise outcome

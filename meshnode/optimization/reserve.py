@@ -51,4 +51,5 @@ class Reserve:
     def error(self) -> BudgetUsedUp:
         """Return the error that ends the search."""
         account, budget = account_of_run(self._run_id), dollars(self.budget_usd or 0.0)
-        return BudgetUsedUp(f"the budget of {account} ({budget}) is too small for further candidates")
+        message = f"the budget of {account} ({budget}) is too small for further candidates"
+        return BudgetUsedUp(message, run_id=self._run_id)

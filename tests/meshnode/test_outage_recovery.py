@@ -209,8 +209,9 @@ async def test_run_in_which_nothing_succeeds_fails_early_and_resumes_in_full(nod
 async def test_refusals_are_recognized_in_any_wrapping(nodes):
     async with Stub(YES) as stub:
         node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
-        with pytest.raises(BudgetUsedUp, match="the budget of run"):
+        with pytest.raises(BudgetUsedUp, match="the budget of run") as raised:
             await node.evaluate("asks", ROWS, budget_usd=0.000001)
+        assert f"the budget of run {raised.value.run_id} is" in str(raised.value)
         stub.answer_by(whole(400, {"error": {"message": "too long"}}))
         assert (await node.evaluate("asks", ROWS[:2], cache=False)).infrastructure_failed == 0
         stub.answer_by(whole(429, {"error": {"message": "empty", "code": "insufficient_quota"}}))

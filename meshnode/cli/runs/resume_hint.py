@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from meshnode.cli.common.output import print_status
+from meshnode.core.legacy_errors import run_of
 from meshnode.errors import BudgetUsedUp, Unreachable
 
 _BUDGET = re.compile(r" --budget(?:-usd)?[ =]\S+")
@@ -27,7 +28,7 @@ def with_resume_hint(run: Callable[[], str | None]) -> Iterator[None]:
         if (run_id := run()) is None:
             raise
         line = resume_command(sys.argv[1:], run_id)
-        if isinstance(error, BudgetUsedUp) and f"run {run_id} " in str(error):
+        if isinstance(error, BudgetUsedUp) and run_of(error) == run_id:
             # With the same budget, it would stop again immediately.
             line = f"{_BUDGET.sub('', line)} --budget MORE"
         message = f"{error}{'' if str(error).endswith('?') else ';'} resume with: {line}"

@@ -18,7 +18,7 @@ from urllib.parse import quote, urlsplit
 from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.legacy_errors import reason_of
-from meshnode.errors import MeshError, Unreachable, error_of
+from meshnode.errors import BudgetUsedUp, MeshError, Unreachable, error_of
 from meshnode.recovery import Reason
 
 CONNECT_TIMEOUT_S = 5.0
@@ -95,6 +95,8 @@ def error_from_json(value: Any, status: int) -> MeshError:
     if not isinstance(error, dict):
         return MeshError(f"the node returned HTTP {status}")
     received = error_of(str(error.get("code")), str(error.get("message")), reason=str(error.get("reason", "")))
+    if isinstance(received, BudgetUsedUp):
+        received.run_id = str(error.get("run_id", ""))
     if received.code != "unauthorized":
         return received
     accepts_key = reason_of(received) == Reason.READ_KEY_ACCEPTED

@@ -106,7 +106,7 @@ class _LimitedBackend:
         try:
             admission = None if self._limits.is_open else await self._admit(call)
         except BudgetUsedUp as error:
-            return _limit_error(str(error), error.code)
+            return _limit_error(str(error), reason=error.code, run_id=error.run_id)
         except InvalidInput as error:
             return _limit_error(str(error))
         request = self._send(call, admission)
@@ -253,8 +253,8 @@ async def _briefly(waiting: Awaitable[None]) -> None:
         raise Overloaded("this model's rate limit is reached", retry_after_s=10.0) from None
 
 
-def _limit_error(message: str, reason: str | None = None) -> Answer:
-    """Build a non-retryable 402 response. reason: the error code for Python callers."""
+def _limit_error(message: str, **details: str) -> Answer:
+    """Build a non-retryable 402 response. details: for Python callers; `reason` is the error's code."""
     error = {"message": message, "type": "insufficient_quota", "code": "limit_reached", "param": None}
-    body = {"error": {**error, "reason": reason} if reason is not None else error}
+    body = {"error": error | {name: value for name, value in details.items() if value}}
     return Answer(402, msgspec.json.encode(body), headers={SHOULD_RETRY: "false", "content-type": "application/json"})

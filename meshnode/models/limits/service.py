@@ -506,6 +506,6 @@ class LimitService:
             )
             remedy = "set max_tokens on the call, or raise the budget"
         if scope == "run":
-            return BudgetUsedUp(message)
+            return BudgetUsedUp(message, run_id=name)
         flag = "" if scope == "model" else f"--{scope} "
         return BudgetUsedUp(f"{message}; to continue, {remedy}: meshnode models limit {flag}{name} --budget AMOUNT")

@@ -6,13 +6,12 @@ requests the same work in the same order, and so finds them again.
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.options import NO_METRIC
@@ -20,6 +19,7 @@ from meshnode.evaluation.outage_handler import GoodExamples
 from meshnode.evaluation.results import Row
 from meshnode.mesh import Mesh
 from meshnode.models.request_types import Backend
+from meshnode.optimization.concurrency import run_all
 from meshnode.optimization.reflective.instructions import instructions_of
 from meshnode.optimization.reflective.reflection_tasks import Reflection, run_reflection
 from meshnode.optimization.request import OptimisationRequest
@@ -68,7 +68,7 @@ class SideRuns:
         try:
             if missing := sum(len(one.examples) - len(one.rows) for one in opened):
                 self._require_funds(missing, 0.0)
-            await _run_all(opened, self._request.parallel)
+            await run_all(_in_full(opened), self._request.parallel)
         finally:
             for evaluation in opened:
                 self._runner.close(evaluation)
@@ -124,7 +124,7 @@ class SideRuns:
             count = 1 if self._reflection_usd is None and self._has_budget else 0
             for group in filter(None, (waiting[:count], waiting[count:])):
                 self._require_funds(0, len(group) * (self._reflection_usd or 0.0))
-                await _run_all(group)
+                await run_all(_in_full(group))
                 self._note_costs(group)
         finally:
             for evaluation in opened:
@@ -137,23 +137,5 @@ class SideRuns:
                 self._reflection_usd = max(self._reflection_usd or 0.0, one.costs.get(0, 0.0))
 
 
-async def _run_all(evaluations: Sequence[BatchedEvaluation], parallel: int | None = None) -> None:
-    """Run evaluations concurrently. If the budget ends one, the others still store the rows that they paid for."""
-    limit = asyncio.Semaphore(parallel or len(evaluations))
-    budget_errors: list[BudgetUsedUp] = []
-
-    async def run(evaluation: BatchedEvaluation) -> None:
-        try:
-            async with limit:
-                await evaluation.run(range(len(evaluation.examples)))
-        except BudgetUsedUp as error:
-            budget_errors.append(error)
-
-    try:
-        async with asyncio.TaskGroup() as group:
-            for evaluation in evaluations:
-                group.create_task(run(evaluation))
-    except BaseExceptionGroup as failures:
-        raise failures.exceptions[0] from None
-    if budget_errors:
-        raise budget_errors[0]
+def _in_full(evaluations: Sequence[BatchedEvaluation]) -> list[Callable[[], Awaitable[None]]]:
+    return [partial(one.run, range(len(one.examples))) for one in evaluations]

@@ -25,10 +25,11 @@ WaitListener: TypeAlias = Callable[[float], None]
 
 
 class Refusal(NamedTuple):
-    """A model request that failed through no fault of the program. code: see `TaskError`."""
+    """A model request that failed through no fault of the program. code, run_id: see `TaskError`."""
 
     code: str
     message: str
+    run_id: str = ""
 
 
 class OpenRequest:
@@ -108,7 +109,7 @@ class TaskRequests:
 
 def caused_by(error: TaskError, refusal: Refusal) -> TaskError:
     """Return an error with the code and message of the refusal that caused it."""
-    return replace(error, code=refusal.code, refusal=refusal.message)
+    return replace(error, code=refusal.code, refusal=refusal.message, run_id=refusal.run_id)
 
 
 class _Registry:

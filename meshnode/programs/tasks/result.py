@@ -23,6 +23,7 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
         "http_500", or else the exception's own code or type name. Earlier releases leave it empty.
     refusal: the gateway's message about that request, which the exception may have reworded.
     is_provisional: the run stopped before the error was final, so resuming it tries the row again.
+    run_id: that of `BudgetUsedUp`, if this is its code.
     """
 
     type: str
@@ -31,6 +32,7 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
     code: str = ""
     refusal: str = ""
     is_provisional: bool = False
+    run_id: str = ""
 
     @classmethod
     def from_exception(cls, error: BaseException) -> TaskError:
@@ -39,13 +41,14 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
         try:
             fault = to_fault(error)
             code = fault.reason if fault.reason == Reason.BAD_PREDICTION else fault.code
-            return cls(kind, message, traceback, *(refusal_behind(error) or (code, "")))
+            code, refusal, run_id = refusal_behind(error) or (code, "", "")
+            return cls(kind, message, traceback, code, refusal, run_id=run_id)
         except Exception:  # a user's exception class may raise on any attribute access
             return cls(kind, message, traceback, kind)
 
 
-def refusal_behind(error: BaseException) -> tuple[str, str] | None:
-    """Return the code and message of a used-up budget or an unknown model among an exception's causes.
+def refusal_behind(error: BaseException) -> tuple[str, str, str] | None:
+    """Return the code, message and run of a used-up budget or an unknown model among an exception's causes.
 
     This covers requests that no node can attribute to a task, such as those of a metric in the caller's process.
     """
@@ -54,16 +57,16 @@ def refusal_behind(error: BaseException) -> tuple[str, str] | None:
         if cause is None:
             break
         if isinstance(cause, BudgetUsedUp):
-            return cause.code, redacted_message(cause)
+            return cause.code, redacted_message(cause), cause.run_id
         if isinstance(cause, MeshError) and cause.reason == Reason.NO_SUCH_MODEL:
-            return cause.reason, redacted_message(cause)
+            return cause.reason, redacted_message(cause), ""
         if getattr(cause, "provider_code", None) == "limit_reached":  # DSPy keeps only this of the gateway's response
-            return BudgetUsedUp.code, str(getattr(cause, "message", cause))
+            return BudgetUsedUp.code, str(getattr(cause, "message", cause)), ""
         body = getattr(cause, "body", None)  # the vendors' clients keep the error response
         if isinstance(body, dict):
             fields = inner if isinstance(inner := body.get("error"), dict) else body
             if fields.get("reason") == BudgetUsedUp.code:
-                return BudgetUsedUp.code, str(fields.get("message"))
+                return BudgetUsedUp.code, str(fields.get("message")), str(fields.get("run_id", ""))
         cause = cause.__cause__ or cause.__context__
     return None
 
@@ -77,6 +80,14 @@ class Scores(msgspec.Struct, array_like=True, frozen=True):
     values: dict[str, float] = {}
     feedback: str = ""
     errors: dict[str, TaskError] = {}
+
+
+class BatchScore(msgspec.Struct, array_like=True, frozen=True):
+    """The result for one further prediction of a task. The fields are those of `TaskReply`."""
+
+    score: float
+    scores: Scores | None
+    seconds: float
 
 
 class Observed(msgspec.Struct, array_like=True, frozen=True):
@@ -99,6 +110,7 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     the task had options. waited_s: the part of `seconds` in which its model requests waited for a limit or a slot.
     has_timed_out: `error` is the task's timeout, which is raised instead if nothing else is known.
     warnings: how the run differs from plain Python. is_paid: its model requests cost money.
+    batch: for the first pairs of `TaskOptions.batch`, as many as it had time for; None where a metric raised.
     """
 
     prediction: bytes = b""
@@ -115,3 +127,4 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     has_timed_out: bool = False
     warnings: tuple[str, ...] = ()
     is_paid: bool = False
+    batch: tuple[BatchScore | None, ...] = ()

@@ -24,7 +24,7 @@ from starlette.types import Receive, Scope, Send
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.json_text import from_json
-from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
 from meshnode.runs.store import default_url
@@ -104,7 +104,10 @@ class EvaluateEndpoint:
             program, examples = options.pop("program"), read_examples(body, reply)
             result = await self._node.evaluate(program, examples, on_progress=reply.note, **options)
         except MeshError as error:
-            return status_of(error), error_body(error.code, str(error))
+            failure = error_body(error.code, str(error))
+            if isinstance(error, BudgetUsedUp) and error.run_id:
+                failure["error"]["run_id"] = error.run_id
+            return status_of(error), failure
         except Exception as error:
             log.error("evaluation failed", error=repr(error), exc_info=error)
             message = f"{type(error).__name__} in the evaluation; see the node's log"

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from meshnode.cli.runs.resume_hint import resume_command, with_resume_hint
+from meshnode.core.host.node_client import error_from_json
 from meshnode.errors import BudgetUsedUp, Unreachable
 
 
@@ -45,3 +46,11 @@ def test_an_exhausted_run_budget_suggests_a_larger_one(monkeypatch: pytest.Monke
         with pytest.raises(BudgetUsedUp) as raised, with_resume_hint(lambda: "r7"):
             raise BudgetUsedUp(f"the budget of {account} is used up (0.10 USD)")
         assert str(raised.value).endswith(f"resume with: {line}")
+
+
+@pytest.mark.parametrize(("message", "run_id"), [("no money left", "r7"), ("the budget of user run r7 is used up", "")])
+def test_the_hint_follows_the_errors_field_not_its_wording(monkeypatch, message, run_id):
+    monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d"])
+    with pytest.raises(BudgetUsedUp) as raised, with_resume_hint(lambda: "r7"):
+        raise error_from_json({"error": {"code": "budget_used_up", "message": message, "run_id": run_id}}, 402)
+    assert str(raised.value).endswith("--budget MORE") == bool(run_id)

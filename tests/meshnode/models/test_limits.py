@@ -393,9 +393,10 @@ async def test_evaluation_stops_at_its_budget_and_resumes_with_a_new_one(tmp_pat
         runs = f"sqlite:///{tmp_path}/runs.db"
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:
             seen: list[Any] = []
-            with pytest.raises(BudgetUsedUp, match=r"the budget of run .* is used up .*\(4\.50 USD\)"):
+            with pytest.raises(BudgetUsedUp, match=r"the budget of run .* is used up .*\(4\.50 USD\)") as raised:
                 await node.evaluate("waits", rows, metric="exact", runs=runs, budget=4.5, on_progress=seen.append)
             run = seen[-1].run
+            assert raised.value.run_id == run
             done = len(stub.asked)
             assert 0 < done < 40
             assert len(node.models.limits.ledger) == 0
