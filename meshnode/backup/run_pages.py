@@ -15,11 +15,10 @@ from meshnode.backup.records import Cursor, RunPage
 from meshnode.errors import InvalidInput
 from meshnode.runs.store import default_url, open_runs
 from meshnode.runs.store.copies import PRUNED, Delta
-from meshnode.runs.store.runs import MESH, Run, Runs
-from meshnode.runs.store.sql_copies import PAGE_BYTES, SqlCopies
+from meshnode.runs.store.runs import MESH, PAGE_BYTES, Run, Runs, load_page
+from meshnode.runs.store.sql_copies import SqlCopies
 
 LISTED = 1000
-FILE_PAGE_ROWS = 200
 
 _decode_delta = msgspec.msgpack.Decoder(Delta).decode
 
@@ -54,7 +53,7 @@ def read_pages(meshes: Collection[str], run_ids: Sequence[str], cursor: Cursor) 
             try:
                 run = store.load_run(run_id)
                 while at is not None and run.settings.get(MESH, "") in meshes:
-                    if size >= PAGE_BYTES // 2:
+                    if size >= PAGE_BYTES:
                         return pages, done
                     pages.append(_read_page(store, run, at))
                     at, size = pages[-1].next, size + len(pages[-1].delta) + len(pages[-1].run)
@@ -74,7 +73,7 @@ def _read_page(store: Runs, run: Run, at: Cursor) -> RunPage:
     if isinstance(store, SqlCopies):
         delta = store.read_page(run_id, section, after)
     else:
-        delta = Delta(rows=store.load_finished(run_id, after=after, limit=FILE_PAGE_ROWS))
+        delta = Delta(rows=load_page(store, run_id, after))
     if delta.last is not None:
         return RunPage(run_id, msgspec.msgpack.encode(delta), (section, delta.last))
     return RunPage(run_id, msgspec.msgpack.encode(delta), ("rows", -1) if section == "parts" else None)

@@ -112,6 +112,9 @@ class _ReplicatedRun:
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         return self._wait(self._writer.store.call(lambda store: store.load_finished(run_id, after=after, limit=limit)))
 
+    def load_page(self, run_id: str, after: int, last: int, only: Sequence[int] | None) -> list[Finished]:
+        return self._wait(self._writer.store.call(lambda store: store.load_page(run_id, after, last, only)))
+
     def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
         return self._wait(self._writer.store.call(lambda store: store.load_history(run_id, name)))
 

@@ -65,8 +65,8 @@ class RunJournal:
     async def rows(self, *, with_accounts: bool = False) -> AsyncIterator[tuple[Row, bytes]]:
         """Yield the rows that a resumed run has stored, in index order, each with its example's digest."""
         if (store := self._run.resumed_from) is not None:
-            trial, load = TrialRows(self.run_id, self._trial or 0), partial(store.load_finished, self.run_id)
-            async for finished in trial.stream(lambda after: self._in_thread(partial(load, after=after))):
+            trial = TrialRows(self.run_id, self._trial or 0)
+            async for finished in trial.stream(lambda after: self._in_thread(partial(trial.page_after, store, after))):
                 yield to_row(finished, with_account=with_accounts), finished.digest
 
     def add(self, row: Row, digest: bytes, written: Written) -> None:

@@ -22,8 +22,7 @@ from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.tasks.result import TaskError
 from meshnode.runs.store.pruning import AUTOSAVED
-from meshnode.runs.store.runs import NAME, Finished, Run, Runs
-from meshnode.runs.store.trial_rows import PAGE
+from meshnode.runs.store.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
 
 #: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
 #: Returns what the metrics spent.
@@ -94,6 +93,7 @@ class _Writer:
         self._run = run
         self._pending = SpillBuffer(msgspec.msgpack.encode, _decode_pending)  # (row, whether it has a prediction)
         self._batch: list[Finished] = []
+        self._batch_bytes = 0
         self._rows = RowAggregator(keep=False, on_row=None, now=time.monotonic())
 
     @property
@@ -133,6 +133,7 @@ class _Writer:
         self._rows.statistics.conditions.add(row.facts or ())
         self._rows.accept(row, finished.digest)
         self._batch.append(finished)
-        if len(self._batch) >= PAGE:
+        self._batch_bytes += len(finished.outcome)
+        if len(self._batch) >= PAGE_ROWS or self._batch_bytes >= PAGE_BYTES:
             self._run.add(self._batch)
-            self._batch = []
+            self._batch, self._batch_bytes = [], 0

@@ -17,8 +17,10 @@ import os
 import re
 import threading
 import time
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
@@ -32,6 +34,7 @@ from meshnode.errors import InvalidInput
 from meshnode.runs.store.growth_limit import FULL
 from meshnode.runs.store.runs import (
     MAX_INDEX,
+    PAGE_ROWS,
     Checkpoint,
     Finished,
     Point,
@@ -44,18 +47,67 @@ from meshnode.runs.store.runs import (
     new_run,
     no_such_run,
     one_per_index,
+    page_indexes,
 )
 
 T = TypeVar("T")
 
+_TAIL_BYTES = 4096
+
 
 class _RowIndexEntry(NamedTuple):
-    """An index entry for a finished example: its file offset and the fields that `load_scores` returns."""
+    """An index entry for a finished example: its place in the file, and the fields that `load_scores` returns."""
 
     offset: int
+    size: int
     digest: bytes
     score: float
     failed: bool
+
+
+class _RowIndex:
+    """The index of a `finished.jsonl`. `order` has the keys of `entries`, sorted."""
+
+    def __init__(self, file: Path) -> None:
+        self.lock = threading.Lock()
+        self.entries: dict[int, _RowIndexEntry] = {}
+        self.order: list[int] = []
+        self._file = file
+        self._indexed_bytes = 0
+        self._tail = b""  # the last indexed bytes, which show whether the file has been replaced
+
+    def update(self) -> None:
+        """Index the lines that have been appended."""
+        if self._read_tail() != self._tail:
+            self.entries, self.order, self._indexed_bytes = {}, [], 0
+        known = len(self.order)
+        try:
+            for offset, end, row in _lines(self._file, Finished, self._indexed_bytes):
+                if (before := self.entries.get(row.index)) is None:
+                    self.order.append(row.index)
+                if before is None or before.failed:
+                    self.entries[row.index] = _RowIndexEntry(offset, end - offset, row.digest, row.score, row.failed)
+                self._indexed_bytes = end
+        finally:
+            if new := self.order[known:]:
+                first = bisect_right(self.order, min(new), hi=known)
+                self.order[first:] = sorted(self.order[first:])
+            self._tail = self._read_tail()
+
+    def between(self, after: int, last: int, limit: int = MAX_INDEX) -> list[int]:
+        """Return the first `limit` indexes above `after` and up to `last`."""
+        first = bisect_right(self.order, after)
+        return self.order[first : min(first + limit, bisect_right(self.order, last))]
+
+    def _read_tail(self) -> bytes:
+        with suppress(OSError), self._file.open("rb") as opened:  # `_lines` reports errors
+            start = opened.seek(max(0, self._indexed_bytes - _TAIL_BYTES))
+            return opened.read(self._indexed_bytes - start)
+        return b""
+
+
+#: Building an index reads the whole file, and a node opens its store again for each page that it serves.
+_shared_index = lru_cache(maxsize=4)(_RowIndex)
 
 
 #: The files of a run, and their temporary files left by a crash.
@@ -68,8 +120,7 @@ class FileRuns(Runs):
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._lock = threading.Lock()
-        # Per run: the bytes indexed so far, and the index entries.
-        self._row_indexes: dict[str, tuple[int, dict[int, _RowIndexEntry]]] = {}
+        self._row_indexes: dict[str, _RowIndex] = {}
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
@@ -162,33 +213,34 @@ class FileRuns(Runs):
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
         """Journal finished examples with one fsync; see `Runs`."""
-        with self._lock:
-            known = self._row_index(run_id)
+        with self._row_index(run_id) as index:
+            known = index.entries
             new = [row for row in one_per_index(rows) if row.index not in known or known[row.index].failed]
         self._append(run_id, "finished.jsonl", new)
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Return the stored rows with an index above `after`, in order."""
-        with self._lock:
-            entries = self._row_index(run_id)
-            wanted = sorted(index for index in entries if index > after)[:limit]
-            return self._read(run_id, [entries[index] for index in wanted])
+        with self._row_index(run_id) as index:
+            return self._read(run_id, [index.entries[at] for at in index.between(after, MAX_INDEX, limit)])
+
+    def load_page(self, run_id: str, after: int, last: int, only: Sequence[int] | None) -> list[Finished]:
+        """Return the next page of rows; see `runs.load_page`."""
+        with self._row_index(run_id) as index:
+            entries = index.entries
+            wanted = index.between(after, last, PAGE_ROWS) if only is None else sorted(entries.keys() & only)
+            page = page_indexes((at, entries[at].size) for at in wanted if after < at <= last)
+            return self._read(run_id, [entries[at] for at in page])
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
         """Return the scores of a range of rows; see `Runs`."""
-        with self._lock:
-            entries = self._row_index(run_id)
-            return [
-                Scored(index, entry.digest, entry.score, entry.failed)
-                for index, entry in sorted(entries.items())
-                if first <= index <= last
-            ]
+        with self._row_index(run_id) as index:
+            found = ((at, index.entries[at]) for at in index.between(first - 1, last))
+            return [Scored(at, entry.digest, entry.score, entry.failed) for at, entry in found]
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
         """Return the stored rows with these indexes, in order."""
-        with self._lock:
-            entries = self._row_index(run_id)
-            return self._read(run_id, [entries[index] for index in sorted(set(indexes)) if index in entries])
+        with self._row_index(run_id) as index:
+            return self._read(run_id, [index.entries[at] for at in sorted(index.entries.keys() & indexes)])
 
     def size(self, run_id: str) -> int:
         """Return the size of the run's files in bytes."""
@@ -214,6 +266,7 @@ class FileRuns(Runs):
         try:
             with self._lock:
                 self._row_indexes.pop(run_id, None)
+                _shared_index.cache_clear()
                 (folder / "run.json").unlink()  # first, so that a partial deletion leaves no visible run
                 for file in list(folder.iterdir()):
                     if _RUN_FILE.fullmatch(file.name):
@@ -243,16 +296,15 @@ class FileRuns(Runs):
         except OSError as error:
             raise _storage_error(file, error) from None
 
-    def _row_index(self, run_id: str) -> dict[int, _RowIndexEntry]:
-        """Return a run's row index, updated with the lines appended since the last call."""
+    @contextmanager
+    def _row_index(self, run_id: str) -> Iterator[_RowIndex]:
+        """Lock a run's row index, and update it with the lines appended since its last use."""
         self.load_run(run_id)
-        start, entries = self._row_indexes.get(run_id, (0, {}))
-        for offset, end, row in _lines(self._directory / run_id / "finished.jsonl", Finished, start):
-            if row.index not in entries or entries[row.index].failed:
-                entries[row.index] = _RowIndexEntry(offset, row.digest, row.score, row.failed)
-            start = end
-        self._row_indexes[run_id] = (start, entries)
-        return entries
+        if (index := self._row_indexes.get(run_id)) is None:
+            index = self._row_indexes[run_id] = _shared_index(self._directory.absolute() / run_id / "finished.jsonl")
+        with index.lock:
+            index.update()
+            yield index
 
     def _append(self, run_id: str, name: str, records: Sequence[msgspec.Struct]) -> None:
         self.load_run(run_id)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import urlencode
@@ -12,14 +11,22 @@ import msgspec
 from meshnode.core.host.node_client import error_from_json, read_json, request
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import InvalidInput, UnknownMethod
-from meshnode.runs.store.runs import MAX_INDEX, Checkpoint, Finished, Point, Run, RunReader, Scored
+from meshnode.runs.store.runs import (
+    MAX_INDEX,
+    PAGE_ROWS,
+    Checkpoint,
+    Finished,
+    Point,
+    Run,
+    RunReader,
+    Scored,
+    load_page,
+)
 
 T = TypeVar("T")
 #: Sends a `records` query with these parameters, and returns the JSON response.
 Fetch: TypeAlias = Callable[[dict[str, str]], bytes]
 
-PAGE_BYTES = 2 << 20
-PAGE_ROWS = 500
 PAGE_SCORES = 20_000
 TIMEOUT_S = 60.0
 
@@ -44,7 +51,17 @@ class RemoteRuns(RunReader):
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = PAGE_ROWS) -> list[Finished]:
         """Return the next rows. A page of large rows is shorter than `limit`."""
-        return self._read(list[Finished], run_id, "rows", first=after + 1)[:limit]
+        return self.load_page(run_id, after, MAX_INDEX, None)[:limit]
+
+    def load_page(self, run_id: str, after: int, last: int, only: Sequence[int] | None) -> list[Finished]:
+        """Return the next page of rows; see `runs.load_page`."""
+        params: dict[str, object] = {"first": after + 1, **({} if last == MAX_INDEX else {"last": last})}
+        if only is not None:
+            if not (wanted := [str(index) for index in only if after < index <= last]):
+                return []
+            params = {"at": ",".join(wanted)}
+        # Earlier releases ignore "last".
+        return [row for row in self._read(list[Finished], run_id, "rows", **params) if row.index <= last]
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
         """Return the scores of rows `first` to `last`."""
@@ -59,7 +76,7 @@ class RemoteRuns(RunReader):
         rows: list[Finished] = []
         wanted = sorted(set(indexes))
         while batch := wanted[:PAGE_ROWS]:
-            page = self._read(list[Finished], run_id, "rows", at=",".join(map(str, batch)))
+            page = self.load_page(run_id, -1, MAX_INDEX, batch)
             rows += page
             wanted = wanted[batch.index(page[-1].index) + 1 if page else len(batch) :]
         return rows
@@ -85,11 +102,9 @@ def read_records(store: RunReader, run: Run, params: Mapping[str, str]) -> Any:
         case "scores":
             head = store.load_finished(run_id, after=after, limit=1)
             return head and store.load_scores(run_id, first=head[0].index, last=head[0].index + PAGE_SCORES - 1)
-        case "rows" if "at" in params:
-            wanted = sorted({_index(text) for text in params["at"].split(",")[:PAGE_ROWS]})
-            return _page(lambda last, count: _next_selected(store, run_id, wanted, last, count), -1)
         case "rows":
-            return _page(lambda last, count: store.load_finished(run_id, after=last, limit=count), after)
+            only = sorted({_index(text) for text in params["at"].split(",")[:PAGE_ROWS]}) if "at" in params else None
+            return load_page(store, run_id, after, _index(params["last"]) if "last" in params else MAX_INDEX, only)
     raise InvalidInput("kind: must be run, history, checkpoint, scores or rows")
 
 
@@ -109,26 +124,3 @@ def _index(text: str) -> int:
     if not text.isdecimal() or len(text) > 18:
         raise InvalidInput(f"{text[:40]!r} is not a row index; give an integer from 0")
     return int(text)
-
-
-def _next_selected(store: RunReader, run_id: str, wanted: list[int], after: int, count: int) -> list[Finished]:
-    """Return up to `count` of the wanted rows after an index; none only if none is left."""
-    for at in range(bisect_right(wanted, after), len(wanted), count):
-        if found := store.load_rows(run_id, wanted[at : at + count]):
-            return found
-    return []
-
-
-def _page(load: Callable[[int, int], list[Finished]], after: int) -> list[Finished]:
-    """Fill a page from `load(after, count)`. Batches are sized by the rows so far, so few are read in vain."""
-    rows: list[Finished] = []
-    size, count = 0, 1
-    while count > 0 and (batch := load(after, count)):
-        for row in batch:
-            size += len(row.outcome)
-            if rows and size > PAGE_BYTES:
-                return rows
-            rows.append(row)
-        after = batch[-1].index
-        count = min(8 * count, PAGE_ROWS - len(rows), (PAGE_BYTES - size) * len(rows) // max(size, 1))
-    return rows

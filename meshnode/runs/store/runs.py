@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Literal, Protocol, TypeAlias
@@ -20,6 +20,8 @@ from meshnode.runs.store.run_owner import run_by_us
 State: TypeAlias = Literal["running", "done", "stopped", "failed"]
 
 MAX_INDEX = 2**63 - 1
+PAGE_ROWS = 500
+PAGE_BYTES = 2 << 20  # the row that reaches this size ends a page
 LAST = "last"
 NAME = "name"  # the setting that holds a name to use instead of the id
 MESH = "mesh"  # the setting that holds the id of the mesh in which a run was made
@@ -230,6 +232,32 @@ def one_per_index(rows: Sequence[Finished]) -> list[Finished]:
         if row.index not in chosen or chosen[row.index].failed:
             chosen[row.index] = row
     return [chosen[index] for index in sorted(chosen)]
+
+
+def load_page(
+    store: RunReader | RunWriter, run_id: str, after: int, last: int = MAX_INDEX, only: Sequence[int] | None = None
+) -> list[Finished]:
+    """Return the next rows above `after` and up to `last`, in order; none only if none is left.
+
+    only: up to `PAGE_ROWS` indexes to choose from. Our stores have a method of this name, which reads just the rows
+    that it returns, about `PAGE_BYTES` at most. A user's store need not have it.
+    """
+    source: Any = store
+    if hasattr(source, "load_page"):
+        rows: list[Finished] = source.load_page(run_id, after, last, only)
+        return rows
+    rows = source.load_finished(run_id, after=after) if only is None else source.load_rows(run_id, only)
+    return [row for row in rows if after < row.index <= last]
+
+
+def page_indexes(sizes: Iterable[Sequence[int]]) -> list[int]:
+    """Return the indexes of one page, given (index, bytes) of the next rows. Consumes no more of them than it needs."""
+    indexes, total = [], 0
+    for index, size in sizes:
+        indexes.append(index)
+        if (total := total + size) >= PAGE_BYTES or len(indexes) == PAGE_ROWS:
+            break
+    return indexes
 
 
 def check_run_id(run_id: str) -> str:

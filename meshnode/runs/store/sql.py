@@ -24,6 +24,7 @@ from meshnode.errors import InvalidInput
 from meshnode.runs.store.copies import PRUNED
 from meshnode.runs.store.runs import (
     MAX_INDEX,
+    PAGE_ROWS,
     Checkpoint,
     Finished,
     Point,
@@ -35,6 +36,7 @@ from meshnode.runs.store.runs import (
     new_run,
     no_such_run,
     one_per_index,
+    page_indexes,
 )
 from meshnode.runs.store.sql_engines import acquire_engine, first_line, growth_limit, is_lost, release_engine
 
@@ -213,6 +215,24 @@ class SqlRuns(Runs):
         """Return the stored rows with an index above `after`, in order."""
         beyond = sa.and_(_finished.c.run_id == run_id, _finished.c.index > after)
         return _to_finished(self._read(run_id, _select_finished(beyond).limit(limit)))
+
+    def load_page(self, run_id: str, after: int, last: int, only: Sequence[int] | None) -> list[Finished]:
+        """Return the next page of rows; see `runs.load_page`."""
+        table = _finished.c
+        wanted = sa.and_(
+            table.run_id == run_id, table.index > after, *([] if only is None else [table.index.in_(only)])
+        )
+        sizes = sa.select(table.index, sa.func.length(table.outcome)).where(wanted, table.index <= last)
+
+        def load(connection: Connection) -> list[Any]:
+            self._find(connection, run_id)
+            with connection.execute(sizes.order_by(table.index).limit(PAGE_ROWS)) as found:  # reads no outcome
+                indexes = page_indexes(found)
+            return (
+                _rows_of([_select_finished(sa.and_(wanted, table.index <= indexes[-1]))], connection) if indexes else []
+            )
+
+        return _to_finished(self._run(load))
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
         """Return the scores of a range of rows; see `Runs`."""

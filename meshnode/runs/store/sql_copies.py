@@ -16,9 +16,7 @@ from sqlalchemy.engine import Connection
 from meshnode.errors import StorageError
 from meshnode.runs.store import sql
 from meshnode.runs.store.copies import PRUNED, Delta, Part, Section, StoreInfo
-
-PAGE_ROWS = 1000
-PAGE_BYTES = 4 << 20
+from meshnode.runs.store.runs import MAX_INDEX
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
 _LABEL = sa.text(
@@ -98,13 +96,7 @@ class SqlCopies(sql.SqlRuns):
             query = sa.select(parts.number, parts.data).where(parts.run_id == run_id, parts.number > after)
             found = self._read(run_id, query.order_by(parts.number).limit(1))
             return Delta(parts=[Part(number, bytes(data)) for number, data in found])
-        rows = sql._finished.c
-        sizes = sa.select(sa.func.length(rows.outcome)).where(rows.run_id == run_id, rows.index > after)
-        count = total = 0
-        for (size,) in self._read(run_id, sizes.order_by(rows.index).limit(PAGE_ROWS)):
-            total += size
-            count += total <= PAGE_BYTES
-        return Delta(rows=self.load_finished(run_id, after=after, limit=max(1, count)))
+        return Delta(rows=self.load_page(run_id, after, MAX_INDEX, None))
 
     def put_copy(self, run_id: str, fence: int, parts: Sequence[Part]) -> None:
         """Store a copy's fence and parts unconditionally, as from a backup."""

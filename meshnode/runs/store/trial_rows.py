@@ -5,19 +5,18 @@ A store numbers all rows of a run in one sequence, in which trial n starts at n 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from msgspec.structs import replace
 
-from meshnode.runs.store.runs import MAX_INDEX, Finished, Run, RunReader, RunWriter, Scored
+from meshnode.runs.store.runs import MAX_INDEX, PAGE_ROWS, Finished, Run, RunReader, RunWriter, Scored, load_page
 
 Indexed = TypeVar("Indexed", Finished, Scored)
 
 SPAN = 1 << 32  # maximum rows per trial
 TEST_TRIALS = 500_000  # the held-out rows of an optimisation's trial n are stored as trial TEST_TRIALS + n
 SIDE_TRIALS = 1 << 20  # the first trial number of the minibatches and reflections of the strategy `gepa`
-PAGE = 500
 
 
 def best_trial(run: Run) -> int:
@@ -27,13 +26,15 @@ def best_trial(run: Run) -> int:
 
 def all_rows(store: RunReader | RunWriter, run_id: str, first: int = 0, count: int = MAX_INDEX) -> Iterator[Finished]:
     """Yield the rows with `count` store indexes from `first`, by default those of all trials. Blocks."""
-    after = first - 1
-    while page := store.load_finished(run_id, after=after, limit=PAGE):
-        for row in page:
-            if row.index - first >= count:
-                return
-            yield row
-        after = page[-1].index
+    return _pages(store, run_id, first, min(MAX_INDEX, first + count - 1), None)
+
+
+def _pages(
+    store: RunReader | RunWriter, run_id: str, first: int, last: int, only: Sequence[int] | None
+) -> Iterator[Finished]:
+    while first <= last and (page := load_page(store, run_id, first - 1, last, only)):
+        yield from page
+        first = page[-1].index + 1
 
 
 class TrialRows:
@@ -47,6 +48,10 @@ class TrialRows:
         """Yield all rows in order."""
         return map(self._from_store, all_rows(store, self._run_id, self._first, SPAN))
 
+    def page_after(self, store: RunReader | RunWriter, after: int) -> list[Finished]:
+        """Load a page for `stream`."""
+        return load_page(store, self._run_id, after, self._first + SPAN - 1)
+
     async def stream(self, page_after: Callable[[int], Awaitable[list[Finished]]]) -> AsyncIterator[Finished]:
         """Like `rows`, for asyncio. page_after: loads the next rows after a store index."""
         after = self._first - 1
@@ -58,12 +63,16 @@ class TrialRows:
             after = page[-1].index
 
     def select(self, store: RunReader, indexes: Iterable[int]) -> Iterator[Finished]:
-        """Yield the rows with these indexes in the given order, skipping missing ones."""
+        """Yield the rows with these indexes in the given order, skipping missing ones. Ascending ones are streamed."""
         wanted = [self._first + index for index in indexes if 0 <= index < SPAN]
-        for at in range(0, len(wanted), PAGE):
-            page = wanted[at : at + PAGE]
-            found = {row.index: row for row in store.load_rows(self._run_id, page)}
-            yield from (self._from_store(found[index]) for index in page if index in found)
+        for at in range(0, len(wanted), PAGE_ROWS):
+            batch = wanted[at : at + PAGE_ROWS]
+            ascending = sorted(set(batch))
+            rows = _pages(store, self._run_id, ascending[0], ascending[-1], ascending)
+            if batch != ascending:
+                found = {row.index: row for row in rows}
+                rows = (found[index] for index in batch if index in found)
+            yield from map(self._from_store, rows)
 
     def scores(self, store: RunReader) -> list[Scored]:
         """Return the scores of all rows in order, without loading their outcomes."""

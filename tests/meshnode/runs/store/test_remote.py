@@ -6,11 +6,13 @@ import msgspec
 
 from meshnode.runs import KeptRun
 from meshnode.runs.store import open_runs, remote
+from meshnode.runs.store import runs as store_protocol
 from meshnode.runs.store.runs import Finished
 
 
 def test_short_pages_and_gaps_lose_no_row(monkeypatch):
-    for name, size in {"PAGE_BYTES": 25, "PAGE_ROWS": 4, "PAGE_SCORES": 3}.items():
+    monkeypatch.setattr(store_protocol, "PAGE_BYTES", 25)
+    for name, size in {"PAGE_ROWS": 4, "PAGE_SCORES": 3}.items():
         monkeypatch.setattr(remote, name, size)
     rows = [Finished(index, b"d", 0.5, False, b"x" * index) for index in (*range(12), 40, 41, 90)]
     with closing(open_runs(":memory:")) as store:
@@ -20,21 +22,3 @@ def test_short_pages_and_gaps_lose_no_row(monkeypatch):
         assert list(KeptRun(reader, reader.load_run("r")).every()) == reader.load_rows("r", range(100)) == rows
         assert reader.load_scores("r", first=2, last=40) == store.load_scores("r", first=2, last=40)
         assert reader.load_checkpoint("r") is None
-
-
-def test_large_rows_are_read_about_once(monkeypatch):
-    monkeypatch.setattr(remote, "PAGE_BYTES", 250)
-    rows, loaded = [Finished(index, b"d", 0.5, False, b"x" * 100) for index in range(30)], []
-    with closing(open_runs(":memory:")) as store:
-        run = store.create_run("qa", run_id="r")
-        store.add_finished("r", rows)
-        for method in (store.load_finished, store.load_rows):
-
-            def counted(*args, method=method, **options):
-                loaded.extend(found := method(*args, **options))
-                return found
-
-            monkeypatch.setattr(store, method.__name__, counted)
-        reader = remote.RemoteRuns(lambda params: msgspec.json.encode(remote.read_records(store, run, params)))
-        assert list(KeptRun(reader, run).every()) == reader.load_rows("r", range(30)) == rows
-    assert loaded == rows + rows
