@@ -75,9 +75,9 @@ class Tally:
         """Merge usage records into the counters."""
         with self._lock:
             for record in uses:
-                known = record.model in self._uses or len(self._uses) < MAX_MODELS
-                name = record.model if known else OTHER
-                use = self._uses.setdefault(name, Use(name))
+                if (use := self._uses.get(record.model)) is None:
+                    name = record.model if len(self._uses) < MAX_MODELS else OTHER
+                    use = self._uses.setdefault(name, Use(name))
                 use.answered += record.answered
                 use.failed += record.failed
                 use.prompt_tokens += record.prompt_tokens

@@ -49,11 +49,12 @@ from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_t
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
+from meshnode.evaluation.scoring_batches import ScoringBatches
 from meshnode.evaluation.wind_down import on_wind_down
 from meshnode.mesh import Mesh
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
-from meshnode.programs.tasks.result import OWN_TIMEOUT
+from meshnode.programs.tasks.result import OWN_TIMEOUT, BatchScore
 from meshnode.recovery import Reason
 from meshnode.runs.store.runs import NAME
 
@@ -180,7 +181,18 @@ class Evaluation:
         needs_options = options != TaskOptions() or settings.predictions or bool(settings.pinned)
         options = replace_in(options, is_pinned=settings.pinned is not None, traced=settings.traced)
         self._options = options if settings.run_id or options != TaskOptions() else None
-        self._pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
+        self._task_context = TaskContext()
+        pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
+        self._task = RunTask(
+            program=program,
+            example=b"",
+            metric=self._scorer.worker_metric,
+            timeout_s=settings.task_timeout_s,
+            run_id=settings.run_id,
+            lane=settings.lane,
+            accounted=run is not None,
+            **self._task_context.task_fields() | pinned,
+        )
         self._nodes = NodeTracker(
             mesh,
             program,
@@ -203,6 +215,7 @@ class Evaluation:
             gives_up=settings.good_examples is None and not settings.predictions,
             only_scores=settings.predictions,
         )
+        self._batches = ScoringBatches(self._pending, self._outages.add) if settings.predictions else None
         if settings.run_id:
             self._plan.max_in_flight = first_limit(mesh.state.machine.ledger, program)
         self._rows = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
@@ -211,7 +224,6 @@ class Evaluation:
             self._total = min(self._total, settings.limit or self._total)
         self._conditions = self._rows.statistics.conditions
         self._cost_usd: float | None = None
-        self._task_context = TaskContext()
         self._room = asyncio.Event()
         self._warned: set[str] = set()  # nodes already reported as failing where others succeed
         self._waiting: str | None = None
@@ -311,7 +323,7 @@ class Evaluation:
                         continue
                     pending.restore(row)
                 self._pending[index] = pending
-                self._outages.add(index)
+                (self._batches or self._outages).add(index)
         if not self._admitted:
             raise InvalidInput("the data set is empty; give at least one example")
         self._total = self._admitted
@@ -322,12 +334,17 @@ class Evaluation:
         """Return how many examples may be admitted, once there is room for any."""
         if self._admitted:
             await asyncio.sleep(0)
-        while (room := min(max(READ_AHEAD, 2 * self._plan.slots) - self._plan.waiting, self._room_in_window())) <= 0:
+        while (room := min(self._room_in_queue(), self._room_in_window())) <= 0:
             self._room.clear()
             await self._room.wait()
         unreleased = self._rows.unreleased
         unreleased.max_in_memory = max(unreleased.max_in_memory, self._window())
         return min(room, READ_AT_ONCE)
+
+    def _room_in_queue(self) -> int:
+        if self._batches is not None and self._batches.is_quick:
+            return self._window()  # or a nearly full queue would cut batches short
+        return max(READ_AHEAD, 2 * self._plan.slots) - self._plan.waiting
 
     def _window(self) -> int:
         return max(self._settings.window, 4 * max(self._plan.slots, self._plan.in_flight))
@@ -390,23 +407,19 @@ class Evaluation:
 
     def task(self, send: Send) -> RunTask:
         """Build the task message for an example."""
-        settings, pending = self._settings, self._pending[send.index]
+        pending = self._pending[send.index]
         if not send.call % REFILL_EVERY:
             self._room.set()  # the queue has shrunk
         self._outages.detector.sent(send.index)
-        return RunTask(
-            program=self._program,
-            example=pending.packed,
-            state=pending.state,
-            metric=self._scorer.worker_metric,
-            timeout_s=settings.task_timeout_s,
-            attempt=send.attempt,
-            run_id=settings.run_id,
-            lane=settings.lane,
-            accounted=self._journal is not None,
-            options=pending.task_options,
-            **self._task_context.task_fields() | self._pinned,
+        options = pending.task_options
+        if self._batches is not None and options is not None and send.attempt == 1:
+            options = replace_in(options, batch=self._batches.pairs(send.index))
+        task = replace_in(
+            self._task, example=pending.packed, state=pending.state, attempt=send.attempt, options=options
         )
+        if task.session and self._settings.pinned is None:  # its variables may have changed
+            return replace_in(task, **self._task_context.task_fields())
+        return task
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
@@ -515,12 +528,30 @@ class Evaluation:
     def _finish(self, row: Row) -> None:
         if self._done.done():
             return
+        followers = self._batches.end(row.index, self._pending[row.index].reply) if self._batches else []
         if (spent := budget_error_of(row.error)) is not None:
             if row.index != PROBE:
                 self._pending[row.index].hold(row)
             self._end_soon(spent)  # all later examples would fail too
+        elif followers and row.error is not None:
+            self._outages.detector.repeat(row.index)  # a follower may have caused it
         elif self._outages.is_final(row):
             self._store(row, self._written)
+        for index, scored in followers:
+            self._finish_follower(index, scored, row.node)
+
+    def _finish_follower(self, index: int, scored: BatchScore | None, node: str) -> None:
+        pending = self._pending[index]
+        packed = pending.given_prediction
+        try:
+            prediction = unpack(packed)
+        except MeshError:
+            scored = None
+        if scored is None:
+            self._outages.add(index)
+        elif self._outages.detector.add(index):  # otherwise it runs again after the outage
+            pending.reply = reply = TaskReply(packed, scored.score, None, scored.seconds, scores=scored.scores)
+            self._scorer.score(index, pending.example, reply, prediction, node)
 
     def _store(self, row: Row, then: Callable[[Row, bytes, Exception | None], None]) -> None:
         pending = self._pending.pop(row.index)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from meshnode.account import Account
@@ -15,8 +15,7 @@ from meshnode.programs.tasks.result import Observed, TaskReply
 from meshnode.usage import Tally
 
 
-@dataclass(slots=True)
-class PendingExample:
+class PendingExample(msgspec.Struct, gc=False):  # there are tens of thousands, in no cycle
     """An example and its latest attempt.
 
     state: the program state to run it with. kept: the reply whose prediction is scored instead of running the program.
@@ -29,7 +28,7 @@ class PendingExample:
     state: bytes | None
     reply: TaskReply | None = None
     prediction: Any = None
-    node_errors: dict[str, str] = field(default_factory=dict)  # retryable errors, by node
+    node_errors: dict[str, str] = {}  # retryable errors, by node
     kept: TaskReply | None = None
     is_restored: bool = False
     failure: Row | None = None
@@ -40,6 +39,11 @@ class PendingExample:
         if self.kept is None:
             return self.options
         return replace(self.options or TaskOptions(), prediction=self.kept.prediction)
+
+    @property
+    def given_prediction(self) -> bytes:
+        """The packed prediction that came with the example; empty unless the evaluation only scores."""
+        return b"" if self.options is None else self.options.prediction or b""
 
     def receive(self, reply: TaskReply) -> None:
         """Store a reply. If it only scored the kept prediction, add the time, usage and conditions of that."""

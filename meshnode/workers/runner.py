@@ -27,7 +27,7 @@ from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
 from meshnode.programs.app import App
 from meshnode.programs.tasks.ownership import begin_call
-from meshnode.programs.tasks.result import TaskError, TaskReply
+from meshnode.programs.tasks.result import BatchScore, TaskError, TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
 from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import variables_here
@@ -63,6 +63,7 @@ from meshnode.workers.task_setup import (
     build_program,
     prepare,
     ready_program,
+    score_batch,
     task_variables,
 )
 from meshnode.workers.threads import Interrupted, Job, Threads
@@ -372,6 +373,7 @@ class Runner:
     def _call_sync(self, running: _Running, program: Program, inputs: Any, metric: Metric | None) -> FromWorker:
         assert isinstance(running.work, Task)
         prediction, score, error = b"", UNSCORED, None
+        batch: tuple[BatchScore | None, ...] = ()
         recorder = TaskRecorder(running.work, self._name, program)
         _current_job.set(running)
         try:
@@ -384,9 +386,10 @@ class Runner:
             prediction = running.prediction = _pack_prediction(program, value)
             if metric is not None:
                 score = metric(value)
+                batch = score_batch(self._app, running.work)
         except BaseException as raised:  # includes SystemExit, which must end only the run, not the worker
             error = describe(raised)
-        return Done(running.job, recorder.reply(prediction, score, error))
+        return Done(running.job, recorder.reply(prediction, score, error, batch))
 
     async def _run_async(self, running: _Running, program: Program, task: Task) -> None:
         _current_job.set(running)

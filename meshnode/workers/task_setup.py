@@ -14,7 +14,7 @@ from meshnode.errors import InvalidInput
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
 from meshnode.programs.tasks.observation import ObservedVariables, TaskObserver, current_observer
-from meshnode.programs.tasks.result import Observed, Scores, TaskError, TaskReply
+from meshnode.programs.tasks.result import BatchScore, Observed, Scores, TaskError, TaskReply
 from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import guarded
 from meshnode.workers.program_builder import Program, Programs, build
@@ -26,6 +26,7 @@ Scored: TypeAlias = tuple[float | None, Scores | None]
 Metric: TypeAlias = Callable[[Any], Scored]
 
 UNSCORED: Scored = None, None
+BATCH_S = 0.25  # after this long, the rest of a batch is left to other tasks
 
 
 def ready_program(programs: Programs, task: Task) -> Program | None:
@@ -79,6 +80,29 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
     return inputs, score, all(any(one is quick for quick in metrics.IMMEDIATE) for one in functions.values())
 
 
+def score_batch(app: App, task: Task) -> tuple[BatchScore | None, ...]:
+    """Score a task's further predictions; see `TaskReply.batch`."""
+    if task.options is None or not task.options.batch or task.metric is None:
+        return ()
+    from meshnode.evaluation import metrics
+    from meshnode.evaluation.metrics.results import measure, resolve
+
+    functions = resolve([task.metric, *task.options.metrics], metrics.of_app(app))
+    results: list[BatchScore | None] = []
+    until = time.perf_counter() + min(BATCH_S, task.timeout_s / 2)
+    for example, prediction in task.options.batch:
+        if (started := time.perf_counter()) > until:
+            break
+        try:
+            score, details = measure(functions, unpack(example), unpack(prediction))
+        except Exception:
+            results.append(None)
+            continue
+        has_failed = details is not None and details.errors
+        results.append(None if has_failed else BatchScore(score, details, time.perf_counter() - started))
+    return tuple(results)
+
+
 def task_variables(app: App, task: Task, program: Program, shared: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the variables that a task sees. Precedence: program state, then the task's, then the shared ones."""
     variables = shared
@@ -105,7 +129,9 @@ class TaskRecorder:
         current_observer.set(self._observer)
         self._started = time.perf_counter()
 
-    def reply(self, prediction: bytes, scored: Scored, error: TaskError | None) -> TaskReply:
+    def reply(
+        self, prediction: bytes, scored: Scored, error: TaskError | None, batch: tuple[BatchScore | None, ...] = ()
+    ) -> TaskReply:
         """Build the task's reply."""
         seconds, observed = time.perf_counter() - self._started, None
         if (observer := self._observer) is not None:
@@ -121,6 +147,7 @@ class TaskRecorder:
             scores=scored[1],
             observed=observed,
             warnings=tuple(self._warnings()),
+            batch=batch,
         )
 
     def _warnings(self) -> Iterator[str]:

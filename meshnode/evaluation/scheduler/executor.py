@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias, cast
 
+import msgspec
 import structlog
 
 from meshnode.core.logs import is_new_warning
@@ -95,8 +96,7 @@ async def _request_after_close(_node: str, _task: RunTask, _within_s: float) -> 
     raise AssertionError("request sent after close")
 
 
-@dataclass(slots=True, eq=False)
-class _Call:
+class _Call(msgspec.Struct):
     """An in-flight call. `sent_at` is loop time.
 
     within_s: its timeout, which ends at `overdue_at`. It starts again, as `is_delayed`, while its node delays tasks.

@@ -11,7 +11,7 @@ from meshnode.programs.tasks.result import TaskReply as TaskReply
 from meshnode.programs.tasks.run_code import RunCode
 
 
-class RunTask(Request[TaskReply], array_like=True, frozen=True):
+class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     """A request to run one example in a peer's worker, and score it if a metric is named.
 
     program: its name in the app.

@@ -30,7 +30,7 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     task's variables replace the shared ones. metrics: further metrics. prediction: a packed prediction to score,
     instead of running the program. is_probe: the task repeats an example that has already succeeded. rebuild: call the
     program's builder again. finds_budget_gaps: only build it, and return `Programs.describe`. traced: add the metric's
-    feedback to its steps.
+    feedback to its steps. batch: further packed (example, prediction) pairs to score; see `TaskReply.batch`.
     """
 
     model: str = ""
@@ -42,6 +42,7 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     rebuild: bool = False
     finds_budget_gaps: bool = False
     traced: bool = False
+    batch: tuple[tuple[bytes, bytes], ...] = ()
 
 
 def fact(kind: str, name: str, value: Any) -> Fact:
