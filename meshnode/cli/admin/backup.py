@@ -13,6 +13,7 @@ from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_stream
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.atomic_files import AtomicFile
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 
 if TYPE_CHECKING:
@@ -32,7 +33,6 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
     files. It needs the node's token. FILE is readable by its owner only, and is replaced only by a complete backup.
     """
     from meshnode.backup.records import DamagedBackup, End, read_records
-    from meshnode.core.host.atomic_files import AtomicFile
 
     size = 0
     try:

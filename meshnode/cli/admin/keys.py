@@ -23,6 +23,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.join_settings import resolve_node_path
+from meshnode.core.host.node_registry import running
 from meshnode.core.host.saved_mesh import load_saved_mesh
 
 if TYPE_CHECKING:
@@ -189,7 +190,6 @@ def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> 
 
 def reload_local_nodes(path: Path) -> dict[str, Any]:
     """Reload the key file on every local node that uses it. Returns the responses by node name."""
-    from meshnode.core.host.node_registry import running
 
     result = {}
     for node in running():

@@ -13,6 +13,7 @@ from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.node_registry import LocalNode, process_start, running
+from meshnode.core.text.parse_values import json_or_text
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 
 _RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and another node with a data directory"
@@ -99,7 +100,6 @@ def _route(node: MeshConnection, host: str | None, method: str) -> tuple[LocalNo
 
 
 def _parse(text: str) -> Any:
-    from meshnode.core.text.parse_values import json_or_text
 
     try:
         return json_or_text(text)

@@ -14,6 +14,7 @@ from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import amount
+from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput
 
 REFRESH_S = 1.0
@@ -111,8 +112,6 @@ def _watch(snapshots: Iterator[list[dict[str, Any]]]) -> None:
     from rich.live import Live
     from rich.table import Table
     from rich.text import Text
-
-    from meshnode.core.text.terminal_escaping import visible
 
     with Live(screen=True, auto_refresh=False) as live:
         for roles in snapshots:

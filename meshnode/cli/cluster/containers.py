@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.core.host.node_client import request
-from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.node_registry import LocalNode, runtime_dir
 from meshnode.errors import MeshError
 
 LABEL = "meshnode.cluster"
@@ -271,7 +271,6 @@ def _first_line(output: str) -> str:
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
     """Hold the lock that serializes `up` and `down`."""
-    from meshnode.core.host.node_registry import runtime_dir
 
     with open(runtime_dir() / "cluster.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

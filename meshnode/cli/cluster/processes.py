@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from meshnode.core.host.private_files import private_opener
 from meshnode.errors import MeshError
 
 READY_TIMEOUT_S = 60.0
@@ -96,7 +97,6 @@ def _write(nodes: list[dict[str, Any]]) -> None:
 
 def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | None) -> dict[str, Any]:
     from meshnode.core.host.node_registry import cache_dir, process_start, runtime_dir
-    from meshnode.core.host.private_files import private_opener
 
     ready_file = runtime_dir() / f"{name}.ready"
     ready_file.unlink(missing_ok=True)

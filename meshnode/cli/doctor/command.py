@@ -20,8 +20,13 @@ from meshnode.cli.common.output import print_json, print_table
 from meshnode.cli.connection.flags import tls_ca_option
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.doctor.findings import DoctorCheck
+from meshnode.cli.doctor.keys import check_exposure, check_keys, keys_of
 from meshnode.cli.doctor.routes import check_absent, check_routes
+from meshnode.cli.monitoring.status import details
+from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
+from meshnode.core.host.node_registry import find, running, runtime_dir
+from meshnode.core.host.user_directories import state_dir
 from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
@@ -63,7 +68,6 @@ def doctor(
     clock, address and channels. Requests one token from each model. Exit 1 on a problem; hints do not affect the exit
     code.
     """
-    from meshnode.core.addresses import split_address
 
     probed = list(dict.fromkeys([*addresses, *seeds]))
     for address in probed:
@@ -97,8 +101,6 @@ def doctor(
 
 def _check_host() -> Iterator[DoctorCheck]:
     from meshnode.core.host.failed_writes import full_disk
-    from meshnode.core.host.node_registry import runtime_dir
-    from meshnode.core.host.user_directories import state_dir
 
     try:
         yield DoctorCheck("runtime directory", True, str(runtime_dir()))
@@ -118,9 +120,7 @@ def _check_host() -> Iterator[DoctorCheck]:
 
 def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[DoctorCheck]:
     """Check the named node or all local nodes, and probe each member that they cannot reach."""
-    from meshnode.cli.doctor.keys import check_exposure, check_keys, keys_of
     from meshnode.cli.doctor.models import check_models
-    from meshnode.core.host.node_registry import find, running
 
     try:
         nodes = running() if wanted is None else [find(wanted)]
@@ -236,7 +236,6 @@ def _node(
 
 def _check_component(title: str, part: dict[str, Any]) -> DoctorCheck:
     """Convert a component's health to a check."""
-    from meshnode.cli.monitoring.status import details
     from meshnode.core.host.failed_writes import ADVICE
 
     result = details(part)
@@ -283,7 +282,6 @@ def _own_address(
     Behind NAT this can fail locally and still work from other machines.
     """
     from meshnode.cli.doctor.join_probe import ProbeResponse, probe_node
-    from meshnode.core.addresses import split_address
 
     name = f"{node.name or node.http}: advertised address"
     advice = (
@@ -312,7 +310,6 @@ def _own_address(
 def _check_address(address: str, key_file: Path | None, name: str = "") -> Iterator[DoctorCheck]:
     """Check everything that a joining node needs: DNS, gossip, key, clock, channels and advertised address."""
     from meshnode.cli.doctor.join_probe import ProbeResponse, probe_node, probe_relay
-    from meshnode.core.addresses import join_address, split_address
 
     host, port = split_address(address)
     title = name or address
@@ -369,7 +366,6 @@ def _check_address(address: str, key_file: Path | None, name: str = "") -> Itera
 
 def _check_direct_links(name: str, targets: Mapping[str, str]) -> DoctorCheck:
     """Check the direct-link ports in a mapping of address to member name."""
-    from meshnode.core.addresses import split_address
 
     failures = _map_concurrently(lambda target: _tcp_error(*split_address(target)), targets)
     closed = {target: failure for target, failure in zip(targets, failures, strict=True) if failure}
@@ -395,7 +391,6 @@ def _check_peer_links(node: LocalNode, members: list[dict[str, Any]]) -> DoctorC
 
 def _check_relay_ports(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[DoctorCheck]:
     """Report the relays of live members that a local node cannot connect to."""
-    from meshnode.core.addresses import split_address
 
     used = {one.get("relay") for one in members if one["state"] == "alive"} - {node.node_id}
     relays = [one for one in members if one["node_id"] in used and not one.get("outbound_only")]
@@ -455,7 +450,6 @@ def _advertised(
 ) -> DoctorCheck:
     """Check that a node is reachable at the address that it advertises through gossip."""
     from meshnode.cli.doctor.join_probe import ProbeResponse, probe_node
-    from meshnode.core.addresses import split_address
 
     name = f"{title}: advertised address"
     advertised_host, advertised_port = split_address(result.address)

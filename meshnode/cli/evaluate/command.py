@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from meshnode.cli.common.dataset_options import columns_option, data_argument, metrics_option
-from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.dataset_options import columns_option, data_argument, metrics_option, precheck_files
+from meshnode.cli.common.file_options import FILE, read_object
 from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import (
     failure_pairs,
@@ -138,7 +138,6 @@ def evaluate(
 
     DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV, Excel or Parquet; - is standard input.
     """
-    from meshnode.cli.common.dataset_options import precheck_files
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.execution import program_client
     from meshnode.cli.evaluate.rows import EvalRowWriter
@@ -246,7 +245,6 @@ def request_options(
     """Validate the flags that `eval` and `run` share, and return them as options of POST /evaluate."""
     from msgspec.structs import asdict
 
-    from meshnode.cli.common.file_options import read_object
     from meshnode.evaluation.request import EvaluationRequest
 
     mode = _distributed(distributed)

@@ -12,6 +12,7 @@ from meshnode.cli.connection.http_client import UPLOAD_S, get, post, post_lines,
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.resume_hint import with_resume_hint
+from meshnode.core.config.vendors import may_be_offered
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import MeshError
 from meshnode.recovery import Reason
@@ -69,7 +70,6 @@ class HttpProgramClient(ProgramClient):
 
     def check_models(self, models: Sequence[str]) -> None:
         """Compare the names with the node's list."""
-        from meshnode.core.config.vendors import may_be_offered
         from meshnode.evaluation.pinning import unknown_model
 
         names = {one["model"] for one in get(self._node, "/models")}

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from meshnode.cli.common.dataset_options import precheck_files
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
 from meshnode.cli.connection.flags import check_app_flags
@@ -60,7 +61,6 @@ def run(
     DATA are the same files as for `eval`, but need no labels. The exit code is 1 if all rows failed, or if a server or
     the network made any row fail. With --input, it prints the prediction and the program's version as JSON.
     """
-    from meshnode.cli.common.dataset_options import precheck_files
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
     from meshnode.cli.evaluate.execution import program_client

@@ -12,6 +12,7 @@ from meshnode.cli.common.output import print_json, print_table
 from meshnode.cli.connection.flags import tls_ca_option
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.node.options import SettingsCommand, load
+from meshnode.core.text.redaction import hide_secrets
 
 
 @click.command(cls=SettingsCommand)
@@ -32,7 +33,6 @@ def config(file: Path | None, node: str | None, as_json: bool, **settings: Any) 
 
 
 def _of_start(file: Path | None, settings: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-    from meshnode.core.text.redaction import hide_secrets
 
     effective = load(file, **settings)
     return hide_secrets(effective.model_dump(mode="json")), effective.sources

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.dataset_options import columns_option, data_argument, metric_option
-from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.dataset_options import columns_option, data_argument, metric_option, precheck_files
+from meshnode.cli.common.file_options import FILE, read_object
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, runs_option
 from meshnode.cli.common.output import reserve_stdout
 from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags, mesh_options
@@ -17,6 +17,8 @@ from meshnode.cli.optimize.costs import estimate
 from meshnode.cli.optimize.report import report
 from meshnode.cli.optimize.view import live_view
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
+from meshnode.core.text.parse_values import json_or_text
+from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
 from meshnode.recovery import Reason
 
@@ -143,11 +145,8 @@ def optimize(
 
     The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
     """
-    from meshnode.cli.common.dataset_options import precheck_files
-    from meshnode.cli.common.file_options import read_object
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.execution import program_client
-    from meshnode.core.text.parse_values import json_or_text
     from meshnode.runs.store import default_url
 
     check_app_flags(node)
@@ -221,7 +220,6 @@ def _variable(text: str) -> tuple[str, str | None]:
 
 
 def _lines(path: Path) -> list[str]:
-    from meshnode.core.text.text_files import read_text
 
     found = [line.strip() for line in read_text(path, called="--instructions").splitlines() if line.strip()]
     if not found:

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.dataset_options import columns_option, data_argument
+from meshnode.cli.common.dataset_options import columns_option, data_argument, precheck_files
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 
 if TYPE_CHECKING:
@@ -60,7 +61,6 @@ def select(
 
     Shows an estimate of the work, then the round's progress. DATA are files, as for `meshnode eval`.
     """
-    from meshnode.cli.common.dataset_options import precheck_files
     from meshnode.cli.common.output_files import check_outputs, write_result
     from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 
@@ -148,7 +148,6 @@ def _estimate(program: str, examples: int, k: int, node: MeshConnection) -> dict
 @contextmanager
 def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
     """Show progress on stderr: one updating line in a terminal, otherwise one line per phase."""
-    from meshnode.core.text.terminal_escaping import visible
     from meshnode.optimization.demos.progress import RoundProgress, describe
 
     is_terminal = sys.stderr.isatty()

@@ -8,11 +8,13 @@ from typing import Any
 
 import click
 
+from meshnode.cli.common.file_options import read_object
 from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import print_json, print_line, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post, program_path
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.runs.lookup import load_run
 from meshnode.errors import InvalidInput
 
 BUILD_S = 600.0  # a node builds the program before it responds
@@ -61,7 +63,6 @@ def _is_file(source: str) -> bool:
 
 
 def _from_file(source: str) -> dict[str, Any]:
-    from meshnode.cli.common.file_options import read_object
 
     path = Path(source).expanduser()
     if path.suffix == ".pkl" or path.is_dir():
@@ -70,7 +71,6 @@ def _from_file(source: str) -> dict[str, Any]:
 
 
 def _from_run(program: str, run: str, url: str | None, node: MeshConnection) -> dict[str, Any]:
-    from meshnode.cli.runs.lookup import load_run
     from meshnode.runs.store.run_liveness import run_status
 
     with load_run(run, url, node if url is None else None) as stored:

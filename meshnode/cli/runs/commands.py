@@ -14,6 +14,7 @@ import click
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
+from meshnode.cli.common.plot import plot
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.report import held_out_pairs, print_trials
@@ -23,6 +24,7 @@ from meshnode.cli.runs.rescore import rescore
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
+from meshnode.runs import title_of
 
 if TYPE_CHECKING:
     from meshnode.runs import KeptRun
@@ -50,7 +52,6 @@ for _command in (*run_control.COMMANDS, rescore):
 @json_option
 def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """List runs, the newest first."""
-    from meshnode.runs import title_of
     from meshnode.runs.store.run_liveness import resume_hint, run_status
 
     found = newest_runs(limit, url, node)
@@ -241,11 +242,9 @@ def _print(
     unit: str,
     conditions: dict[str, Any] | None = None,
 ) -> None:
-    from meshnode.cli.common.plot import plot
     from meshnode.cli.runs.rows import format_spend, score_pairs
     from meshnode.evaluation.conditions import labelled, mixed
     from meshnode.evaluation.pinning import PINNED
-    from meshnode.runs import title_of
     from meshnode.runs.store.pruning import AUTOSAVED
     from meshnode.runs.store.run_liveness import MESH_STATUS, run_status
     from meshnode.runs.store.runs import MESH
@@ -302,7 +301,6 @@ def _print(
 
 def _print_score_history(history: ScoreHistory, began: float) -> None:
     """Print the best prompts of a job or a DSPy session, and the scores of its largest evaluations."""
-    from meshnode.cli.common.plot import plot
     from meshnode.evaluation.table_export import line_of
 
     if (best := history.best) is None:
@@ -350,7 +348,6 @@ def _store(url: str | None) -> Iterator[Runs]:
 def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
-    from meshnode.runs import title_of
     from meshnode.runs.store.run_liveness import run_status
 
     return {**msgspec.to_builtins(run), "program": title_of(run), "standing": run_status(run)}

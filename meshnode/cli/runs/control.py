@@ -19,7 +19,10 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, get_lines, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import RETRY_S, pause_before_retry
+from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.jobs.output import wait_for_job
+from meshnode.cli.optimize import report as optimize_report
+from meshnode.cli.optimize.report import write_state
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
 from meshnode.errors import InvalidInput, MeshError, error_of
@@ -84,7 +87,6 @@ def wait(
     from meshnode.cli.evaluate import command as evaluate
     from meshnode.cli.evaluate import map_run
     from meshnode.cli.evaluate.rows import EvalRowWriter
-    from meshnode.cli.optimize import report as optimize_report
     from meshnode.cli.runs.rows import print_warnings
     from meshnode.evaluation.options import NO_METRIC
 
@@ -226,7 +228,6 @@ def _path(run: str) -> str:
 
 def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
     """Print how far a paused, cancelled or failed run got, and write an optimisation's best state."""
-    from meshnode.cli.optimize.report import write_state
 
     if best is not None:
         write_state(best["state"], out)
@@ -249,7 +250,6 @@ def _follow(
 
     unfinished: gets the last status and the best state of a run that is not done, before its error is raised.
     """
-    from meshnode.cli.evaluate.progress import progress_bar
 
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.logs import is_new_warning
+from meshnode.core.text.json_text import to_json
 from meshnode.core.text.money import dollars
 from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.table_export import error_line, line_of, plain
@@ -32,7 +33,6 @@ def print_rows(
 
     predicted: see `label_fields`. none: the message for an empty result. scored: whether the rows have scores.
     """
-    from meshnode.core.text.json_text import to_json
     from meshnode.evaluation.labels import SAMPLE_ROWS, label_fields, split
 
     if as_json:

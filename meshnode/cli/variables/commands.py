@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any
+from urllib.parse import quote
 
 import click
 
@@ -26,6 +27,7 @@ from meshnode.cli.connection import http_client
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_lines, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.parse_values import parse_typed_list
 from meshnode.errors import ConfigError, InvalidInput
 
 consistency_option = click.option(
@@ -200,7 +202,6 @@ def register(
 
     Repeating an identical declaration has no effect.
     """
-    from meshnode.core.text.parse_values import parse_typed_list
 
     body = {
         "op": "register",
@@ -268,7 +269,6 @@ def _post(node: MeshConnection, name: str, body: dict[str, Any]) -> Any:
 
 
 def _quoted(name: str) -> str:
-    from urllib.parse import quote
 
     return quote(name, safe="")
 

@@ -6,9 +6,12 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, TypeAlias
+from urllib.parse import quote
 
+from meshnode import variables_at
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.text_files import path_of, read_text
 from meshnode.errors import ConfigError, InvalidInput
 
 VariableDescription: TypeAlias = Mapping[str, Any]  # an entry from `Variables.describe`
@@ -59,7 +62,6 @@ def _copied(one: VariableDescription, before: Mapping[str, Any], destination: Co
 @contextmanager
 def at_node(node: MeshConnection) -> Iterator[CopyBackend]:
     """Open the backend of a running node."""
-    from urllib.parse import quote
 
     found = node.any_node()
 
@@ -85,9 +87,7 @@ def at_node(node: MeshConnection) -> Iterator[CopyBackend]:
 @contextmanager
 def at_url(location: str, flag: str) -> Iterator[CopyBackend]:
     """Open a backend from its URL, or from a file containing the URL."""
-    from meshnode import variables_at
     from meshnode.core.logs import configure_logs
-    from meshnode.core.text.text_files import path_of, read_text
 
     url = location if ":" in location else read_text(path_of(location), called=flag, error=ConfigError).strip()
     if url.startswith("memory:"):
