@@ -190,7 +190,6 @@ def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> 
 
 def reload_local_nodes(path: Path) -> dict[str, Any]:
     """Reload the key file on every local node that uses it. Returns the responses by node name."""
-
     result = {}
     for node in running():
         used = resolve_node_path(get(node, "/config")["values"].get("key_file"), node)

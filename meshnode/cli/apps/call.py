@@ -100,7 +100,6 @@ def _route(node: MeshConnection, host: str | None, method: str) -> tuple[LocalNo
 
 
 def _parse(text: str) -> Any:
-
     try:
         return json_or_text(text)
     except InvalidInput as error:

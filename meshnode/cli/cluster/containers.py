@@ -271,7 +271,6 @@ def _first_line(output: str) -> str:
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
     """Hold the lock that serializes `up` and `down`."""
-
     with open(runtime_dir() / "cluster.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

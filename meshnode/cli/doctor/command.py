@@ -68,7 +68,6 @@ def doctor(
     clock, address and channels. Requests one token from each model. Exit 1 on a problem; hints do not affect the exit
     code.
     """
-
     probed = list(dict.fromkeys([*addresses, *seeds]))
     for address in probed:
         split_address(address)
@@ -366,7 +365,6 @@ def _check_address(address: str, key_file: Path | None, name: str = "") -> Itera
 
 def _check_direct_links(name: str, targets: Mapping[str, str]) -> DoctorCheck:
     """Check the direct-link ports in a mapping of address to member name."""
-
     failures = _map_concurrently(lambda target: _tcp_error(*split_address(target)), targets)
     closed = {target: failure for target, failure in zip(targets, failures, strict=True) if failure}
     if not closed:
@@ -391,7 +389,6 @@ def _check_peer_links(node: LocalNode, members: list[dict[str, Any]]) -> DoctorC
 
 def _check_relay_ports(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[DoctorCheck]:
     """Report the relays of live members that a local node cannot connect to."""
-
     used = {one.get("relay") for one in members if one["state"] == "alive"} - {node.node_id}
     relays = [one for one in members if one["node_id"] in used and not one.get("outbound_only")]
     failures = _map_concurrently(lambda relay: _tcp_error(*split_address(relay["address"])), relays)

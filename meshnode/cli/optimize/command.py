@@ -220,7 +220,6 @@ def _variable(text: str) -> tuple[str, str | None]:
 
 
 def _lines(path: Path) -> list[str]:
-
     found = [line.strip() for line in read_text(path, called="--instructions").splitlines() if line.strip()]
     if not found:
         raise click.BadParameter(f"{path} has no non-empty lines", param_hint="--instructions")

@@ -63,7 +63,6 @@ def _is_file(source: str) -> bool:
 
 
 def _from_file(source: str) -> dict[str, Any]:
-
     path = Path(source).expanduser()
     if path.suffix == ".pkl" or path.is_dir():
         raise InvalidInput(f"{source}: pickled programs are never loaded; save the state with save('state.json')")

@@ -228,7 +228,6 @@ def _path(run: str) -> str:
 
 def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
     """Print how far a paused, cancelled or failed run got, and write an optimisation's best state."""
-
     if best is not None:
         write_state(best["state"], out)
     if as_json:
@@ -250,7 +249,6 @@ def _follow(
 
     unfinished: gets the last status and the best state of a run that is not done, before its error is raised.
     """
-
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None
     best: dict[str, Any] | None = None

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 def load_run(run: str, url: str | None, node: MeshConnection | None) -> KeptRun:
     """Load a run by id or name, or the newest. url: the value of --runs. Raises as `meshnode.runs.load` does."""
-
     if node is not None and node.is_explicit:
         return load(run, runs=url, node=node.any_node())
     # `load` itself searches the meshes of running nodes, but it cannot find a temporary client.
@@ -31,7 +30,6 @@ def load_run(run: str, url: str | None, node: MeshConnection | None) -> KeptRun:
 
 def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
     """Return the newest runs. url: the value of --runs."""
-
     if node.is_explicit:
         return newest(limit, runs=url, node=node.any_node())
     found = newest(limit, runs=url)

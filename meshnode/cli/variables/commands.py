@@ -202,7 +202,6 @@ def register(
 
     Repeating an identical declaration has no effect.
     """
-
     body = {
         "op": "register",
         "kind": kind,
@@ -269,7 +268,6 @@ def _post(node: MeshConnection, name: str, body: dict[str, Any]) -> Any:
 
 
 def _quoted(name: str) -> str:
-
     return quote(name, safe="")
 
 

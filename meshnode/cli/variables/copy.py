@@ -62,7 +62,6 @@ def _copied(one: VariableDescription, before: Mapping[str, Any], destination: Co
 @contextmanager
 def at_node(node: MeshConnection) -> Iterator[CopyBackend]:
     """Open the backend of a running node."""
-
     found = node.any_node()
 
     def read() -> list[dict[str, Any]]:

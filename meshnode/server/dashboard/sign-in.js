@@ -30,7 +30,7 @@ function showSignIn({ isOptional = false } = {}) {
   const form = make("form", {},
     make("h3", { id: "sign-in-title" }, "Sign in"),
     make("label", {}, "API key or token ", field),
-    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode page --token"), " prints."),
+    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints."),
     error,
     make("div", { class: "buttons" }, make("button", { type: "submit" }, "Sign in")));
   form.addEventListener("submit", async (event) => {

@@ -348,7 +348,7 @@ async def test_help_lists_every_command(meshnode: CommandLine) -> None:
     assert (await meshnode.run()).code == 2
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["members", "--json"]])
+@pytest.mark.parametrize("arguments", [["--help-all"], ["members", "--json"]])
 async def test_small_commands_load_nothing_heavy(meshnode: CommandLine, node: StandIn, arguments: list[str]) -> None:
     code = (
         "import sys; import meshnode.cli\n"
