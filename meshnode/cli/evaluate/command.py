@@ -139,7 +139,7 @@ def evaluate(
     DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV, Excel or Parquet; - is standard input.
     """
     from meshnode.cli.common.output_files import check_outputs
-    from meshnode.cli.evaluate.execution import program_client
+    from meshnode.cli.evaluate.clients import program_client
     from meshnode.cli.evaluate.rows import EvalRowWriter
     from meshnode.cli.runs.rows import print_warnings
 

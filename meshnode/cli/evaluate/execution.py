@@ -49,15 +49,6 @@ class ProgramClient(Protocol):
         """Submit a detached run and return its status."""
 
 
-def program_client(node: MeshConnection, *, detach: bool = False) -> ProgramClient:
-    """Return the client for a command's flags. Raises MeshError, or BadParameter if they conflict."""
-    if not node.is_in_process:
-        return HttpProgramClient(node)
-    from meshnode.cli.evaluate.in_process import InProcessProgramClient
-
-    return InProcessProgramClient.for_detached_runs(node) if detach else InProcessProgramClient.for_flags(node)
-
-
 class HttpProgramClient(ProgramClient):
     """Runs programs through the HTTP API of a node."""
 

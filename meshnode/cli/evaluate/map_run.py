@@ -63,7 +63,7 @@ def run(
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
-    from meshnode.cli.evaluate.execution import program_client
+    from meshnode.cli.evaluate.clients import program_client
     from meshnode.cli.evaluate.rows import parse_row
     from meshnode.cli.evaluate.run_once import run_once
     from meshnode.core.serialization import pack, unpack

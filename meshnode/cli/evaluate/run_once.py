@@ -9,7 +9,7 @@ import click
 
 from meshnode.cli.common.output import print_json, reserve_stdout
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.evaluate.execution import program_client
+from meshnode.cli.evaluate.clients import program_client
 
 
 def run_once(program: str, text: str, options: dict[str, Any], node: MeshConnection) -> None:

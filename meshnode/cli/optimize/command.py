@@ -146,7 +146,7 @@ def optimize(
     The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
     """
     from meshnode.cli.common.output_files import check_outputs
-    from meshnode.cli.evaluate.execution import program_client
+    from meshnode.cli.evaluate.clients import program_client
     from meshnode.runs.store import default_url
 
     check_app_flags(node)

@@ -24,7 +24,6 @@ from meshnode.cli.runs.rescore import rescore
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
-from meshnode.runs import title_of
 
 if TYPE_CHECKING:
     from meshnode.runs import KeptRun
@@ -52,6 +51,7 @@ for _command in (*run_control.COMMANDS, rescore):
 @json_option
 def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """List runs, the newest first."""
+    from meshnode.runs import title_of
     from meshnode.runs.store.run_liveness import resume_hint, run_status
 
     found = newest_runs(limit, url, node)
@@ -245,6 +245,7 @@ def _print(
     from meshnode.cli.runs.rows import format_spend, score_pairs
     from meshnode.evaluation.conditions import labelled, mixed
     from meshnode.evaluation.pinning import PINNED
+    from meshnode.runs import title_of
     from meshnode.runs.store.pruning import AUTOSAVED
     from meshnode.runs.store.run_liveness import MESH_STATUS, run_status
     from meshnode.runs.store.runs import MESH
@@ -348,6 +349,7 @@ def _store(url: str | None) -> Iterator[Runs]:
 def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
+    from meshnode.runs import title_of
     from meshnode.runs.store.run_liveness import run_status
 
     return {**msgspec.to_builtins(run), "program": title_of(run), "standing": run_status(run)}

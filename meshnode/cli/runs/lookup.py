@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import InvalidInput, Unreachable
-from meshnode.runs import load, newest
 
 if TYPE_CHECKING:
     from meshnode.runs import KeptRun
@@ -17,6 +16,8 @@ if TYPE_CHECKING:
 
 def load_run(run: str, url: str | None, node: MeshConnection | None) -> KeptRun:
     """Load a run by id or name, or the newest. url: the value of --runs. Raises as `meshnode.runs.load` does."""
+    from meshnode.runs import load
+
     if node is not None and node.is_explicit:
         return load(run, runs=url, node=node.any_node())
     # `load` itself searches the meshes of running nodes, but it cannot find a temporary client.
@@ -30,6 +31,8 @@ def load_run(run: str, url: str | None, node: MeshConnection | None) -> KeptRun:
 
 def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
     """Return the newest runs. url: the value of --runs."""
+    from meshnode.runs import newest
+
     if node.is_explicit:
         return newest(limit, runs=url, node=node.any_node())
     found = newest(limit, runs=url)

@@ -41,8 +41,9 @@ def rescore(
     """
     import msgspec
 
+    from meshnode.cli.evaluate.clients import program_client
     from meshnode.cli.evaluate.command import exit_by_score
-    from meshnode.cli.evaluate.execution import HttpProgramClient, program_client
+    from meshnode.cli.evaluate.execution import HttpProgramClient
     from meshnode.cli.runs.rows import format_failed, format_spend, print_warnings, score_pairs
     from meshnode.evaluation.metrics import is_built_in
     from meshnode.evaluation.results import Row, Spent, row_from_json

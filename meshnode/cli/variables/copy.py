@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, TypeAlias
 from urllib.parse import quote
 
-from meshnode import variables_at
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.text_files import path_of, read_text
@@ -86,6 +85,7 @@ def at_node(node: MeshConnection) -> Iterator[CopyBackend]:
 @contextmanager
 def at_url(location: str, flag: str) -> Iterator[CopyBackend]:
     """Open a backend from its URL, or from a file containing the URL."""
+    from meshnode import variables_at
     from meshnode.core.logs import configure_logs
 
     url = location if ":" in location else read_text(path_of(location), called=flag, error=ConfigError).strip()

@@ -215,7 +215,7 @@ async def test_clock_skew_is_reported(meshnode: CommandLine) -> None:
 def test_each_node_of_this_machine_is_examined(monkeypatch: pytest.MonkeyPatch) -> None:
     base = free_base()
     nodes = [LocalNode(f"127.0.0.1:{base + number}", name=name) for number, name in enumerate("ab")]
-    monkeypatch.setattr(node_registry, "running", lambda: nodes)
+    monkeypatch.setattr(doctor, "running", lambda: nodes)
     assert [(one.check, one.ok) for one in doctor._check_local_nodes(None, None)] == [("a", False), ("b", False)]
-    monkeypatch.setattr(node_registry, "running", list)
+    monkeypatch.setattr(doctor, "running", list)
     assert [(one.check, one.ok) for one in doctor._check_local_nodes(None, None)] == [("local node", True)]

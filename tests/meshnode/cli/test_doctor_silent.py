@@ -9,7 +9,6 @@ import pytest
 
 from meshnode.cli.doctor import command as doctor
 from meshnode.cli.doctor import models as doctor_models
-from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable
 from tests.meshnode.cli.command import CommandLine
@@ -28,7 +27,7 @@ def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatc
         together.wait(60)  # fails if the probes are sequential
         raise Unreachable(f"{node.http} did not respond within 5 s; see its log")
 
-    monkeypatch.setattr(node_registry, "running", lambda: nodes)
+    monkeypatch.setattr(doctor, "running", lambda: nodes)
     monkeypatch.setattr(doctor, "get", get)
     found = list(doctor._check_local_nodes(None, None))
     assert [(one.check, one.ok) for one in found] == [("a", False), ("b", False), ("c", False)]

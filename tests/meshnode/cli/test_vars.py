@@ -58,7 +58,7 @@ async def test_long_values_are_truncated_only_for_display(
     assert "…" in done.err
     assert (await meshnode.run("vars", "get", "prompt")).out.strip() == value.strip()
     known = (await meshnode.run("vars", "list", "--json")).json
-    monkeypatch.setattr(vars_command, "_get", lambda _node, _path: known)
+    monkeypatch.setattr(vars_command.http_client, "get", lambda _node, _path: known)
     output = in_a_terminal(vars_command.list_, monkeypatch)
     assert "word word" in output
     assert len(output.splitlines()) < 10
