@@ -140,8 +140,26 @@ async def test_runs_and_scripts_use_the_saved_mesh(laptop: CommandLine) -> None:
     assert "hello from a job" in await output(laptop, "submit --folder job --out results hello.py")
     assert "hello from a job" in await output(laptop, "logs last")
 
+    assert await handler_result_in_python(laptop) == "server"
+
+
+async def test_clients_join_beside_an_outbound_only_node(laptop: CommandLine) -> None:
+    """That node accepts no connections, so a client must use its relay."""
+    mesh = json.loads((laptop.directory / MESH / "mesh.json").read_text())["settings"]
+    flags = f"--name laptop --port 0 --role client --outbound-only --data-dir {MESH}/data --mesh-key {mesh['key_file']}"
+    await started(laptop, "start", *flags.split(), "--seed", *mesh["seeds"])
+    assert '"name": "laptop"' in await output(laptop, "status --json")
+    assert '"name": "server"' in await output(laptop, f"status --json --seed {mesh['seeds'][0]}")
+    assert "no member is named" in (await laptop.run("status", "--on", "nobody")).error
+    assert "prediction" in await output(laptop, 'run chat --input {"question":"Hi"} --app app:app')
+    assert '"score": 0' in await output(laptop, "eval where dev.jsonl --metric exact --app app:app --name here --json")
+    assert "here" in await output(laptop, "runs list")
+    assert await handler_result_in_python(laptop) == "server"
+
+
+async def handler_result_in_python(machine: CommandLine) -> str:
     script = "import meshnode\nwith meshnode.connect() as mesh: print(mesh.call('server', 'machine'))"
     python = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", script, env=laptop.environment, stdout=asyncio.subprocess.PIPE
+        sys.executable, "-c", script, env=machine.environment, stdout=asyncio.subprocess.PIPE
     )
-    assert (await python.communicate())[0] == b"server\n"
+    return (await python.communicate())[0].decode().strip()

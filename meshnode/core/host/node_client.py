@@ -16,6 +16,7 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.host.tls_client import start_tls
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.legacy_errors import reason_of
 from meshnode.errors import BudgetUsedUp, MeshError, Unreachable, error_of
@@ -111,8 +112,6 @@ def _connect(node: LocalNode) -> http.client.HTTPConnection:
     try:
         connection.connect()
         if node.tls:
-            from meshnode.core.host.tls_client import start_tls
-
             connection.sock = start_tls(connection.sock, node, connection.host)
     except (MeshError, OSError) as error:
         connection.close()
