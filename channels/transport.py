@@ -88,8 +88,11 @@ class Channel(Protocol):
         """Send a request and iterate over its streamed response. Closing the iterator cancels the request."""
         ...
 
-    def cast(self, peer: str, command: str, body: bytes, *, timeout_s: float = 30.0) -> Awaitable[None]:
-        """Send a one-way message. Resolves when acknowledged (coordination) or queued (other channels)."""
+    def cast(self, peer: str, command: str, body: bytes, *, timeout_s: float = 30.0, key: str = "") -> Awaitable[None]:
+        """Send a one-way message. Resolves when acknowledged (coordination) or queued (other channels).
+
+        On real_time, only the newest queued message per `key` is sent; the key defaults to the command.
+        """
         ...
 
     def tell(self, peer: str, command: str, body: bytes) -> bool:

@@ -72,6 +72,7 @@ if TYPE_CHECKING:
     from meshnode.mesh import Member, MemberChange, Mesh
     from meshnode.node import Node
     from meshnode.node.blocking_client import BlockingMesh, connect
+    from meshnode.node.live_topics import LiveUpdate
     from meshnode.node.standalone_variables import variables_at
     from meshnode.optimization.options import OptimizeOptions
     from meshnode.optimization.progress_display import show_progress
@@ -87,6 +88,7 @@ _DEFINED_IN = {
     "BlockingMesh": "meshnode.node.blocking_client",
     "Config": "meshnode.core.config.node",
     "EvaluateOptions": "meshnode.evaluation.options",
+    "LiveUpdate": "meshnode.node.live_topics",
     "Member": "meshnode.mesh",
     "MemberChange": "meshnode.mesh",
     "Mesh": "meshnode.mesh",
@@ -116,6 +118,7 @@ __all__ = [
     "EvaluateOptions",
     "InvalidInput",
     "JoinError",
+    "LiveUpdate",
     "Member",
     "MemberChange",
     "Mesh",

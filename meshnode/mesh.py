@@ -16,6 +16,7 @@ from consensus.machines import formats
 from consensus.machines.composite import Change, Command, Machine, Result
 
 if TYPE_CHECKING:
+    from meshnode.core.live.service import LiveValues
     from meshnode.core.state_freshness import Freshness
 
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
@@ -40,6 +41,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
     applies_state_model: its release knows the key "mesh_model" of a program's state.
     offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.
+    live_values: its release publishes and forwards live values (`meshnode.core.live`).
     started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
 
@@ -69,6 +71,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     races: bool = False
     retiring: bool = False
     applies_state_model: bool = False
+    live_values: bool = False
     started: int = 0
     offers_digest: str = ""
 
@@ -161,6 +164,11 @@ class Mesh(Protocol):
     @property
     def state(self) -> State:
         """The replicated state: variables and sessions."""
+        ...
+
+    @property
+    def live(self) -> LiveValues:
+        """Values that are pushed to the nodes that watch them."""
         ...
 
     def members(self) -> list[Member]:

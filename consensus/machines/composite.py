@@ -75,7 +75,7 @@ Result: TypeAlias = (
     | promotions.HistoryEntry
     | Refusal
 )
-Change: TypeAlias = variables.Change | sessions.SessionChange | rounds.RoundChange
+Change: TypeAlias = variables.Change | sessions.SessionChange | rounds.RoundChange | runs.RunRecord
 
 
 class Advance(msgspec.Struct, array_like=True, frozen=True, tag=3):
@@ -431,7 +431,10 @@ class Machine:
         if isinstance(command, _OF_LEDGER):
             return _encoder.encode(self.ledger.apply(self.log_ms, command))
         if isinstance(command, runs.COMMANDS):
-            return _encoder.encode(self.runs.apply(command))
+            record = self.runs.apply(command)
+            if isinstance(record, runs.RunRecord):
+                self._changes.append(record)
+            return _encoder.encode(record)
         if isinstance(command, api_keys.COMMANDS):
             return _encoder.encode(self.api_keys.apply(command))
         if isinstance(command, promotions.COMMANDS):

@@ -12,6 +12,8 @@ from meshnode.mesh import Mesh, Request
 
 R = TypeVar("R")
 
+MAX_POLLED = 8  # members that a repeated report may ask
+
 
 @dataclass(frozen=True, slots=True)
 class Responses(Generic[R]):
@@ -38,6 +40,12 @@ async def request_all(mesh: Mesh, peers: Iterable[str], message: Request[R], *, 
         else:
             responses.replies[peer] = outcome
     return responses
+
+
+def is_large_mesh(mesh: Mesh) -> bool:
+    """Return whether a report must do without asking every member. Nodes of earlier releases allow no other way."""
+    alive = [member for member in mesh.members() if member.state == "alive"]
+    return len(alive) > MAX_POLLED and all(member.live_values for member in alive if member.role == "node")
 
 
 def alive_peers(mesh: Mesh) -> list[str]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Unpack
 
@@ -17,6 +17,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.execution import Engine, execute
 from meshnode.detached.follow_up import RunFollowUp
 from meshnode.detached.inputs import RESULT
+from meshnode.detached.live_status import StatusFollower, on_record_change, progress_topic
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
 from meshnode.detached.ownership import Execute, RunOwnership
@@ -42,7 +43,7 @@ from meshnode.runs.store.copies import Delta, Section
 from meshnode.runs.store.runs import LAST, Finished
 from meshnode.runs.store.trial_rows import TrialRows, best_trial
 
-WAIT_S = 0.05  # interval for polling the local record
+WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0
 DETAILED = 20  # a list shows the failures of this many of the newest runs, and of all unfinished ones
 
@@ -99,10 +100,14 @@ class DetachedRuns:
             "failed rows, repeat its command with --resume RUN"
         )
 
+    def handle_of(self, record: RunRecord) -> RunHandle:
+        """Return the handle of a record."""
+        return self._handle(record.run_id, record.spec.kind)
+
     async def list(self) -> Sequence[RunStatus]:
         """Return the status of every detached run, newest first. Raises NoLeader if they are unknown."""
         records = await self._records()
-        spent = await spent_by_run(self._mesh) if records else {}
+        spent = await spent_by_run(self._mesh, is_exact=False) if records else {}
         statuses = (
             self._handle(one.run_id, one.spec.kind)._status(
                 one, spent.get(one.run_id), is_detailed=at < DETAILED or one.status in UNFINISHED
@@ -139,7 +144,8 @@ class DetachedRuns:
                 f"{self._mesh.me.name} cannot execute a run of the kind {record.spec.kind!r}; upgrade it"
             )
         await apply_budget(self._mesh, record, writer)
-        await self._kinds[record.spec.kind][0](record, writer, live)
+        with closing(self._mesh.live.provide(progress_topic(record), lambda: live)):
+            await self._kinds[record.spec.kind][0](record, writer, live)
 
 
 class RunHandle:
@@ -161,8 +167,12 @@ class RunHandle:
 
     async def progress(self) -> RunStatus:
         """Return the run's current status."""
-        spent = await spent_on(self._mesh, self.id)
+        spent = await spent_on(self._mesh, self.id, is_exact=False)
         return await self._status(self._record(), spent, is_detailed=True)
+
+    def updates(self) -> AsyncGenerator[RunStatus, None]:
+        """Yield the run's status, and then each change as it happens, until closed. A slow reader skips some."""
+        return StatusFollower(self._mesh, self._record, partial(self._status, is_detailed=True)).statuses()
 
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
@@ -239,10 +249,13 @@ class RunHandle:
         await self._control("delete")
 
     async def _wait_until_inactive(self, timeout_s: float | None) -> RunRecord:
+        changed = asyncio.Event()
         try:
-            async with asyncio.timeout(timeout_s):
-                while (record := self._record()).status in ACTIVE:  # noqa: ASYNC110 - records have no change feed
-                    await asyncio.sleep(WAIT_S)
+            with on_record_change(self._mesh, self.id, changed.set):
+                async with asyncio.timeout(timeout_s):
+                    while (record := self._record()).status in ACTIVE:
+                        changed.clear()
+                        await changed.wait()
         except TimeoutError:
             raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
         return record
@@ -253,7 +266,7 @@ class RunHandle:
         return isinstance(live, LiveProgress) and live.is_stopping
 
     async def _wait_until_stopped(self) -> None:
-        while await self._is_stopping():  # noqa: ASYNC110 - an owner's progress has no change feed
+        while await self._is_stopping():  # noqa: ASYNC110 - the owner still stores its work after its last live update
             await asyncio.sleep(WAIT_S)
 
     async def _not_done_error(self, record: RunRecord) -> MeshError:

@@ -18,7 +18,7 @@ from meshnode.mesh import Mesh, Request
 from meshnode.models.limits import spend_records
 from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
-from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates
+from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates, spend_report
 from meshnode.models.routing.advertisements import GetOffers
 from meshnode.models.routing.retry_waiters import GetRetryWaiters
 
@@ -76,27 +76,35 @@ async def charged_usd(mesh: Mesh, run_id: str) -> float:
     return sum(one.money for one in sums) / NANO
 
 
-async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
+async def spent_on(mesh: Mesh, run_id: str, *, is_exact: bool = True) -> Spent | None:
     """Return a run's spending as the nodes have recorded it, or None if there is none or it is unknown."""
-    return (await spent_by_run(mesh, run_id)).get(run_id)
+    return (await spent_by_run(mesh, run_id, is_exact=is_exact)).get(run_id)
 
 
-async def spent_by_run(mesh: Mesh, only: str = "") -> dict[str, Spent]:
-    """Return the known spending by run id: of one run, or else of the costliest ones."""
-    here = mesh.request(mesh.me.node_id, GetOffers(), timeout_s=POLL_S)
-    (offered,) = await asyncio.gather(here, return_exceptions=True)
-    if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
-        return {}
-    nodes = {one.node_id for one in offered if one.offers}
-    nodes.update(member.node_id for member in replica_candidates(mesh))  # any node may hold records or copies
+async def spent_by_run(mesh: Mesh, only: str = "", *, is_exact: bool = True) -> dict[str, Spent]:
+    """Return the known spending by run id: of one run, or else of the costliest ones.
+
+    is_exact: ask every node, as a final result needs. Repeated reports must not; see `spend_report`.
+    """
+    query = spend_records.GetSpend("run", only=only)
     try:
-        sums = await mesh_spend(mesh, {*nodes, mesh.me.node_id}, spend_records.GetSpend("run", only=only), POLL_S)
+        sums = await (_exact_spend(mesh, query) if is_exact else spend_report(mesh, query, POLL_S))
     except MeshError:
         return {}
     return {
         one.name: Spent(one.reported / NANO, one.calls, one.prompt, one.completion, one.unpriced, one.cut_off / NANO)
         for one in sums
     }
+
+
+async def _exact_spend(mesh: Mesh, query: spend_records.GetSpend) -> list[spend_records.SpendTotal]:
+    here = mesh.request(mesh.me.node_id, GetOffers(), timeout_s=POLL_S)
+    (offered,) = await asyncio.gather(here, return_exceptions=True)
+    if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
+        return []
+    nodes = {one.node_id for one in offered if one.offers}
+    nodes.update(member.node_id for member in replica_candidates(mesh))  # any node may hold records or copies
+    return await mesh_spend(mesh, {*nodes, mesh.me.node_id}, query, POLL_S)
 
 
 async def report_wait_reasons(

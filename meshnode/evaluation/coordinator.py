@@ -377,7 +377,7 @@ class Evaluation:
     async def _poll_spend(self) -> None:
         while self._on_progress is not None and self._settings.run_id:
             await asyncio.sleep(SPEND_EVERY_S)
-            self._spent = await spent_on(self._mesh, self._settings.run_id) or self._spent
+            self._spent = await spent_on(self._mesh, self._settings.run_id, is_exact=False) or self._spent
 
     def _report(self) -> None:
         if self._on_progress is not None:

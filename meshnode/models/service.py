@@ -26,6 +26,7 @@ from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
 from meshnode.models.endpoints import discovery
+from meshnode.models.endpoints.live_load import LiveEndpointLoad
 from meshnode.models.endpoints.local import Endpoint
 from meshnode.models.endpoints.peer_requests import LocalEndpoint, PeerRequests
 from meshnode.models.endpoints.vendor_models import (
@@ -40,6 +41,7 @@ from meshnode.models.endpoints.vendor_models import (
 from meshnode.models.limits.accounts import configured_rules
 from meshnode.models.limits.budget_calendar import GetTime
 from meshnode.models.limits.middleware import warn_without_price, with_limits
+from meshnode.models.limits.quota_waiters import publish_quota_waiters
 from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
@@ -105,6 +107,8 @@ class Models:
         self.peer_offers = PeerOffers(mesh, node_id, self._wake)
         self.advertiser = Advertiser(gossip, self.peer_offers, self._own_offers)
         self._peers = self.peer_offers.endpoints
+        self._live_load = LiveEndpointLoad(mesh, self._own_offers, self._peers.of, self._wake)
+        self._peers.on_use = self._live_load.note_use
         self.catalog = ModelCatalog(mesh, self._endpoints, self._peers)
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
@@ -112,6 +116,7 @@ class Models:
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
+        publish_quota_waiters(mesh.live, self.limits)
         self._refused_runs = RefusedRuns(mesh)
         self.direct = DirectRequests(self.limits, self.spending)
         self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
@@ -290,7 +295,7 @@ class Models:
         self._endpoints.update(made)
         retried = [name for name, one in self._endpoints.items() if try_again and name not in made and one.try_again()]
         self._wake({*made, *retried})
-        self.advertiser.changed()
+        self._changed()
         return {
             "added": sorted(made.keys() - before.keys()),
             "changed": sorted(made.keys() & before.keys()),
@@ -313,7 +318,7 @@ class Models:
         if settings is not None and model not in self._endpoints and len(self._opened_at) < MAX_OPENED:
             self._endpoints |= self._build_endpoints({model: settings})
             self._opened_at[model] = time.monotonic()
-            self.advertiser.changed()
+            self._changed()
         return [self._endpoints[model].offer()] if model in self._endpoints and not self.advertiser.is_leaving else []
 
     def _close_unused(self) -> None:
@@ -323,6 +328,11 @@ class Models:
                 del self._opened_at[name]
                 self._retire(name)
 
+    def _changed(self) -> None:
+        """Note that a local endpoint's offer may have changed. Called for every request."""
+        self.advertiser.changed()
+        self._live_load.changed()
+
     def _wake(self, models: Collection[str]) -> None:
         """Wake requests that are waiting for these models."""
         if models and "_dispatcher" in vars(self):  # the dispatcher only exists after the first request
@@ -331,7 +341,7 @@ class Models:
     def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, LocalEndpoint]:
         """Build endpoints for new or changed models."""
         made: dict[str, LocalEndpoint] = {}
-        changed = self.advertiser.changed
+        changed = self._changed
         for name, settings in wanted.items():
             endpoint: LocalEndpoint
             if settings.any_of:
@@ -352,7 +362,7 @@ class Models:
         def limited(throttle: Throttle) -> BackendMiddleware:
             return lambda backend: with_limits(backend, name, settings, self.limits, self.spending, throttle)
 
-        return Endpoint(name, settings, self._node_id, self.advertiser.changed, limited)
+        return Endpoint(name, settings, self._node_id, self._changed, limited)
 
     def _configures(self, account: str) -> bool:
         """Return whether this node's config limits the account."""
@@ -375,6 +385,7 @@ class Models:
 
     async def aclose(self) -> None:
         """Close all endpoints, the limit service and the spend database."""
+        self._live_load.close()
         retiring = list(self._retiring)
         for task in retiring:
             task.cancel()

@@ -16,6 +16,7 @@ import msgspec
 
 from meshnode.backup.collect import Backups
 from meshnode.cluster.invitations.service import Issuer
+from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.settings import PROFILES
 from meshnode.cluster.security.factory import open_security
@@ -48,6 +49,7 @@ from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_site import job_site
 from meshnode.node.listeners import BoundSockets, bind, record_of
+from meshnode.node.live_topics import LiveTopics
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.membership_log import MembershipLog
 from meshnode.node.relay_handover import RelayHandover
@@ -96,6 +98,9 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         work = TaskService(self.app, config, self.mesh, self.spans)
         membership = self._membership(bound, work, secured)
         events = self._events(membership)
+        slots, live = LiveSlots(self.mesh, membership), LiveTopics(self.mesh.live, self.directory)
+        for closing in (self.mesh.live, slots, live):
+            self.stack.callback(closing.close)
         if config.direct_links:
             links = LinkNegotiator(self.mesh, bound.channels, bound.network.port, encrypted=secured is not None)
             self.stack.push_async_callback(links.close)
@@ -148,6 +153,8 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             network=bound.network,
             relay_handover=RelayHandover(self.mesh, bound.network, bound.channels["inference"]),
             membership=membership,
+            slots=slots,
+            live=live,
             former_mesh=self.former_mesh,
             events=events,
             replication=replication,
@@ -180,7 +187,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
 
         def changed(change: MemberChange) -> None:
             bound.network.routes.update(change.member)
-            self.directory.apply(change)
+            self.mesh.apply(change)
             membership_log.record(change)
 
         def forgotten(node_id: str) -> None:
@@ -289,7 +296,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     async def _start(self, parts: NodeComponents, environment: Mapping[str, str]) -> None:
         self.stack.push_async_callback(parts.work.close)
         self.stack.push_async_callback(parts.ecosystems.close)
-        await parts.work.start(parts.membership.set_load, environment, offer=parts.membership.set_programs)
+        await parts.work.start(parts.slots.set_load, environment, offer=parts.membership.set_programs)
         if parts.controllers is not None:
             self.stack.callback(parts.controllers.save)
             tune_workers(parts.controllers, parts.work, self.config.worker_threads)

@@ -32,6 +32,7 @@ from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
 from meshnode.node.job_client import is_in_job
 from meshnode.node.join_progress import report_join_progress
+from meshnode.node.live_topics import BlockingLiveTopics
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
@@ -99,6 +100,11 @@ class BlockingMesh:
     def variables(self) -> BlockingVariables:
         """The mesh's shared variables; see `Node.variables`."""
         return BlockingVariables(self._run, self._node.variables)
+
+    @property
+    def live(self) -> BlockingLiveTopics:
+        """Publish and subscribe on the real-time channel: `mesh.live.publish("best", 0.9)`."""
+        return BlockingLiveTopics(self._run, self._node.live)
 
     @property
     def models(self) -> BlockingModels:

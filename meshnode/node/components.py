@@ -10,6 +10,7 @@ import msgspec
 import structlog
 
 from channels.transport import Channels
+from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.cluster.security.factory import warn_if_open
@@ -23,6 +24,7 @@ from meshnode.node.certificate_expiry import CertificateExpiry
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
 from meshnode.node.former_mesh import FormerMesh, holds_only_configuration
+from meshnode.node.live_topics import LiveTopics
 from meshnode.node.reconnect import invite_departed, retry_seeds
 from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
@@ -59,6 +61,8 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     network: RelayNetwork
     relay_handover: RelayHandover
     membership: Membership
+    slots: LiveSlots
+    live: LiveTopics
     former_mesh: FormerMesh
     events: NodeEvents
     replication: Replication

@@ -223,6 +223,15 @@ class Dispatch:
         """Send a one-way message with its channel's delivery guarantees."""
         await self._channel(message.channel).cast(peer, message.command, _encode(message))
 
+    def cast_lossy(
+        self, name: ChannelName, peer: str, command: str, body: bytes, *, key: str, timeout_s: float
+    ) -> None:
+        """Queue an encoded message on a lossy channel. It is dropped if the peer is unknown or the node has stopped."""
+        if (channel := self._channels.get(name)) is not None:
+            queued = channel.cast(peer, command, body, timeout_s=timeout_s, key=key)
+            if isinstance(queued, asyncio.Future):
+                queued.exception()  # marks a refusal as handled
+
     def publish(self, message: Event) -> None:
         """Publish an event to all subscribers of its type."""
         self._channel(message.channel).publish(message.command, _encode(message))

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
+from meshnode.core.live.service import COMMANDS, LiveValues
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import encode_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.mesh import E, Event, Member, MemberChange, R, Request, Responder, State
+from meshnode.mesh import ChannelName, E, Event, Member, MemberChange, R, Request, Responder, State
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.member_directory import MemberDirectory
+
+LIVE_TIMEOUT_S = 1.0  # a live value that takes longer to arrive is dropped
 
 
 class NodeMesh:
@@ -26,6 +30,21 @@ class NodeMesh:
         self._dispatch = dispatch
         self._state: State | None = None
         self._variables: State | None = None
+        self.live = LiveValues(node_id, self._cast_live)
+        for channel, command in COMMANDS.items():
+            dispatch.serve_raw(command, partial(self.live.receive, channel))
+
+    def _cast_live(self, channel: ChannelName, peer: str, key: str, payload: bytes) -> None:
+        self._dispatch.cast_lossy(channel, peer, COMMANDS[channel], payload, key=key, timeout_s=LIVE_TIMEOUT_S)
+
+    def apply(self, change: MemberChange) -> None:
+        """Apply a membership change."""
+        self._directory.apply(change)
+        member = change.member
+        is_able = member.live_values and member.state == "alive"
+        self.live.set_hub_rank(member.node_id, 2 * (member.role != "node") + member.outbound_only if is_able else None)
+        if member.state in ("dead", "left"):
+            self.live.forget(member.node_id)
 
     def attach(self, state: State) -> None:
         """Attach the replicated state."""

@@ -49,6 +49,7 @@ from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_client import job_code
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.run_defaults import task_timeout, with_defaults
+from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.optimizer import run_optimisation
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import Programs
@@ -65,10 +66,12 @@ from meshnode.workers.deploy.pinning import deployed_code
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
+    from meshnode.core.live.service import NodeWatch
     from meshnode.detached.api import DetachedRuns
     from meshnode.evaluation.results import EvaluationResult
     from meshnode.jobs.api import Jobs
     from meshnode.models.service import Models
+    from meshnode.node.live_topics import LiveTopics
     from meshnode.optimization.demos import Demos
     from meshnode.optimization.results import OptimizationResult
     from meshnode.pipelines import Pipeline, PipelineResult
@@ -146,6 +149,7 @@ class Node:
             self._parts = await self._assembly(self._stack).make()
             await self._stack.enter_async_context(self._failed_writes.retrying())
             MeshRuns(self, "peer").serve()
+            self.active_evaluations.publish(self.mesh.live)
             if self._parts.http_listener is not None and self._http is not None:
                 register_status_handlers(self)
                 await self._http.serve(self, self._parts.http_listener, self.token, self._stack)
@@ -343,6 +347,15 @@ class Node:
         """Broadcast events (`send`) and queries (`query`)."""
         return self._running().events
 
+    @property
+    def live(self) -> LiveTopics:
+        """Publish and subscribe on the real-time channel: `node.live.publish("best", 0.9)`."""
+        return self._running().live
+
+    def watch_slots(self) -> NodeWatch:
+        """Return a watch that keeps the `slots` and `busy` of its nodes current in `members`."""
+        return self._running().slots.watch()
+
     def round_trips(self) -> Mapping[str, float]:
         """Return the smoothed gossip round-trip time in seconds to each probed member, by node id."""
         return self._running().membership.round_trips()
@@ -455,7 +468,7 @@ class Node:
         request = evaluation_request(program, await self._completed(program, options))
         with (
             self.active_evaluations.watch(program, request.on_progress) as note,
-            self._run_scope(f"evaluate {program}"),
+            self._run_scope("evaluate", program),
         ):
             request = replace(request, on_progress=note)
             mesh = await self._mesh_for_run(program)
@@ -472,7 +485,7 @@ class Node:
         on_progress = options.pop("on_progress", None)
         given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
         requests = {label: evaluation_request(program, one) for label, one in given.items()}
-        with self._run_scope(f"race {program}"):
+        with self._run_scope("race", program):
             mesh, pins = await self._mesh_for_run(program), Pins(self.mesh, self.variables)
             return await race_variants(mesh, program, examples, requests, pins, on_progress)
 
@@ -487,7 +500,11 @@ class Node:
         key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
         """
         request = optimisation_request(program, await self._completed(program, options))
-        with self._run_scope(f"optimize {program}"):
+        with (
+            self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note,
+            self._run_scope("optimize", program),
+        ):
+            request = replace(request, on_progress=note)
             mesh = await self._mesh_for_run(program)
             pins = Pins(self.mesh, self.variables)
             return await run_optimisation(mesh, program, examples, request, pins, self.models.ask)
@@ -518,8 +535,13 @@ class Node:
         return await with_defaults(MeshRuns(self, "local"), task_timeout(self.app, self.config, str(program)), given)
 
     @contextmanager
-    def _run_scope(self, span: str) -> Iterator[None]:
-        with within(self.spans, span), self._failed_writes.active(), runs_in_mesh(self.mesh_id):
+    def _run_scope(self, operation: str, program: str) -> Iterator[None]:
+        with (
+            within(self.spans, f"{operation} {program}"),
+            self._failed_writes.active(),
+            runs_in_mesh(self.mesh_id),
+            self._running().slots.scheduling(program),
+        ):
             yield
 
     def _secured(self) -> MeshSecurity:

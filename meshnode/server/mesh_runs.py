@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, ClassVar, Literal
@@ -53,10 +53,10 @@ class MeshRuns:
         """Register the handler for peers' queries."""
         self._mesh.serve(QueryRuns, lambda message, _caller: self._query_local(message.question, message.given))
 
-    async def newest(self, params: Mapping[str, str]) -> list[dict[str, Any]]:
-        """List the newest runs of all responsive nodes. A run with several copies appears once."""
+    async def newest(self, params: Mapping[str, str], only: Collection[str] | None = None) -> list[dict[str, Any]]:
+        """List the newest runs of all responsive nodes, or of this one and `only`. A run with copies appears once."""
         records, me = await self._records(), self._mesh.me.node_id
-        lists = {me: await self._query_local("list", params), **await self._query_peers("list", params, LIST_S)}
+        lists = {me: await self._query_local("list", params), **await self._query_peers("list", params, LIST_S, only)}
         names = {member.node_id: member.name for member in self._mesh.members()}
         runs: dict[str, dict[str, Any]] = {}
         for node, listed in lists.items():
@@ -181,11 +181,12 @@ class MeshRuns:
         me = self._mesh.me.node_id
         return [one.node_id for one in self._mesh.members() if one.state == "alive" and one.node_id != me]
 
-    async def _query_peers(self, query: str, params: Mapping[str, str], timeout_s: float) -> dict[str, bytes]:
+    async def _query_peers(
+        self, query: str, params: Mapping[str, str], timeout_s: float, only: Collection[str] | None = None
+    ) -> dict[str, bytes]:
         """Return the responses by node id, skipping peers that are down, busy or too old."""
-        return (
-            await request_all(self._mesh, self._peers(), QueryRuns(query, dict(params)), timeout_s=timeout_s)
-        ).replies
+        peers = [peer for peer in self._peers() if only is None or peer in only]
+        return (await request_all(self._mesh, peers, QueryRuns(query, dict(params)), timeout_s=timeout_s)).replies
 
     async def _query_node(self, node: str, query: str, params: Mapping[str, str]) -> bytes:
         if node == self._mesh.me.node_id:

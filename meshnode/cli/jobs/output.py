@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 from urllib.parse import quote
@@ -13,7 +15,7 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table, result_stream
-from meshnode.cli.connection.http_client import get, get_chunks
+from meshnode.cli.connection.http_client import get, get_chunks, get_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
 from meshnode.core.text.money import dollars
@@ -81,7 +83,12 @@ def wait_for_job(
         follow_log(run, node, follow=True, stream=sys.stderr if as_json else None)
     while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
         reasons.show(status)
-        time.sleep(2 * POLL_S)
+        began_at = time.monotonic()
+        with suppress(MeshError, json.JSONDecodeError):  # the next request for the status retries, or reports it
+            for line in get_lines(node, f"/detached-runs/{run}/result"):
+                if "status" in line and (line["status"]["status"] in _ACTIVE or line["status"]["is_stopping"]):
+                    reasons.show(line["status"])
+        time.sleep(max(0.0, began_at + 2 * POLL_S - time.monotonic()))
     result, saved = _get_with_retries(node, f"/jobs/{run}"), None
     if out is not None:
         files = msgspec.convert(result["files"], list[ResultFile])

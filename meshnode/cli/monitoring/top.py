@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -48,15 +51,42 @@ def top(node: MeshConnection, once: bool) -> None:
         Console(highlight=False).print(view.render())
         return
     with Live(view.render(), screen=True, auto_refresh=False) as live:
-        for changed in sections:
-            view.update(changed)
+        for batch in in_batches(sections):
+            began_at = time.monotonic()
+            for changed in batch:
+                view.update(changed)
             live.update(view.render(), refresh=True)
+            time.sleep(time.monotonic() - began_at)  # drawing may take half of a core at most
 
 
 def events(node: MeshConnection) -> Iterator[dict[str, Any]]:
     """Yield the changed sections from GET /events. Raises Unreachable."""
     for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(node, "/events")):
         yield json.loads(data)
+
+
+def in_batches(sections: Iterator[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
+    """Yield all the events that have arrived since the previous batch, so that slow drawing never falls behind."""
+    arrived: SimpleQueue[dict[str, Any] | Exception | None] = SimpleQueue()
+
+    def read() -> None:
+        try:
+            for changed in sections:
+                arrived.put(changed)
+        except Exception as error:
+            arrived.put(error)
+        arrived.put(None)
+
+    yield list(islice(sections, 1))  # connects on this thread, which has the command's context
+    threading.Thread(target=read, name="events", daemon=True).start()
+    while True:
+        items = [arrived.get(), *(arrived.get() for _ in range(arrived.qsize()))]
+        yield [item for item in items if isinstance(item, dict)]
+        for item in items:
+            if isinstance(item, Exception):
+                raise item
+            if item is None:
+                return
 
 
 class TopView:
@@ -102,9 +132,9 @@ class TopView:
             ("meshnode", "bold"), visible(f"  seen from {hello['name']}"), "    leader ", (leader_name, "bold"),
             f"    term {(leading or {}).get('term') or '-'}    committed {(leading or {}).get('commit_index') or '-'}"
         )  # fmt: skip
-        parts: list[RenderableType] = [head, self._members(leading), self._channels()]
+        parts: list[RenderableType] = [head, self._members(leading), self._channels(), *self._coverage()]
         parts += [*self._build_failures(), *self._models(names), *self._roles()]
-        return Group(*parts, *self._evaluations(), *self._rounds(), *self._sessions(names), self._variables())
+        return Group(*parts, *self._evaluations(names), *self._rounds(), *self._sessions(names), self._variables())
 
     def _node_statuses(self) -> list[dict[str, Any]]:
         here = {one["node_id"] for one in self.sections.get("members", ()) if one["state"] in ("alive", "suspect")}
@@ -170,6 +200,14 @@ class TopView:
             rows.append((name, f"{sent:.0f}", trip, *map(str, plain)))
         return _table(("channel", "#messages/s", "#round trip", "#in flight", "#queued", "#dropped"), rows)
 
+    def _coverage(self) -> list[RenderableType]:
+        """Say so if some nodes send no status, as in a large mesh."""
+        alive = {
+            one["node_id"] for one in self.sections["members"] if one["role"] == "node" and one["state"] == "alive"
+        }
+        reporting = len(alive.intersection(one["node_id"] for one in self._node_statuses()))
+        return [f"channels of {reporting} of {len(alive)} nodes"] if reporting < len(alive) else []
+
     def _models(self, names: dict[str, str]) -> list[RenderableType]:
         from rich.text import Text
 
@@ -206,15 +244,17 @@ class TopView:
         ]
         return [_table(("role", "node", "state", "#calls", "#failed", "#restarts", "#median"), rows)] if rows else []
 
-    def _evaluations(self) -> list[RenderableType]:
+    def _evaluations(self, names: dict[str, str]) -> list[RenderableType]:
+        runs = self.sections.get("evaluations")
+        if runs is None:  # the node runs an earlier release
+            runs = [one | {"node_id": each["node_id"]} for each in self._node_statuses() for one in each["evaluations"]]
         rows = []
-        for status in self._node_statuses():
-            for one in status["evaluations"]:
-                done = f"{one.get('done', 0)}/{one['total']}" if one.get("total") else str(one.get("done", 0))
-                rate = f"{one['rate']:.1f}/s" if one.get("rate") and one["state"] == "running" else "-"
-                score = str(one.get("score", "-"))
-                is_now = one.get("waiting") if one["state"] == "running" else None
-                rows.append((one["program"], status["name"], is_now or one["state"], done, score, rate))
+        for one in runs:
+            done = f"{one.get('done', 0)}/{one['total']}" if one.get("total") else str(one.get("done", 0))
+            rate = f"{one['rate']:.1f}/s" if one.get("rate") and one["state"] == "running" else "-"
+            is_now = one.get("waiting") if one["state"] == "running" else None
+            coordinator = names.get(one["node_id"], one["node_id"][:8])
+            rows.append((one["program"], coordinator, is_now or one["state"], done, str(one.get("score", "-")), rate))
         return [_table(("evaluation", "from", "state", "#done", "#score", "#rate"), rows)] if rows else []
 
     def _rounds(self) -> list[RenderableType]:

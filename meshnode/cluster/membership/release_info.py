@@ -31,6 +31,7 @@ _TRAIT_LETTERS = {
     "retiring": "r",
     "applies_state_model": "e",
     "races": "z",
+    "live_values": "v",
 }
 _ACCEPT_LETTERS = {True: "x", False: "s"}
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
@@ -60,6 +61,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     retiring: bool = False
     applies_state_model: bool = False
     races: bool = False
+    live_values: bool = False
     offers_digest: str = ""
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:

@@ -43,6 +43,7 @@ from meshnode.cluster.membership.messages import (
     JoinRejection,
     JoinRequest,
     JoinResponse,
+    LoadNow,
     Message,
     Ping,
     PushPull,
@@ -253,6 +254,15 @@ class Membership:
     def set_load(self, slots: int, busy: int) -> None:
         """Report this node's total and busy task slots. Safe to call on every change."""
         self._run(self._current_core().set_load(slots, busy))
+
+    @property
+    def load(self) -> LoadNow:
+        """This node's current load report."""
+        return self._swim.load
+
+    def apply_load(self, node_id: str, load: LoadNow) -> None:
+        """Apply a member's load report that arrived out of band, unless it is stale."""
+        self._run(self._current_core().apply_load(node_id, load))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Replace and gossip this node's tags. Raises TooLarge."""

@@ -76,6 +76,7 @@ from meshnode.cluster.membership.messages import (
     Gossip,
     IdentityConflict,
     IdentityHolder,
+    LoadNow,
     Message,
     Nack,
     Ping,
@@ -324,6 +325,16 @@ class Swim:
     def set_load(self, slots: int, busy: int) -> list[Effect]:
         """Report this node's total and busy task slots."""
         self._view.set_load(slots, busy)
+        return self._drain_effects()
+
+    @property
+    def load(self) -> LoadNow:
+        """This node's current load report."""
+        return self._view.me.load
+
+    def apply_load(self, node_id: str, load: LoadNow) -> list[Effect]:
+        """Apply a member's load report that arrived out of band, unless it is stale."""
+        self._view.apply_load(node_id, load)
         return self._drain_effects()
 
     def broadcast_event(self, name: str, payload: bytes, *, asks: bool = False) -> tuple[int | None, list[Effect]]:

@@ -22,6 +22,7 @@ class RemoteEndpoints:
     def __init__(self, mesh: Mesh, names: Callable[[], Mapping[str, str]]) -> None:
         self._mesh = mesh
         self._names = names
+        self.on_use: Callable[[RemoteEndpoint], None] = lambda _: None  # see `RemoteEndpoint`
         self._by_node: dict[str, dict[str, Offer]] = {}
         self._by_model: dict[str, dict[str, RemoteEndpoint]] = {}  # of the models that were looked up
         self._nodes_offering: Counter[str] = Counter()  # by model
@@ -73,7 +74,7 @@ class RemoteEndpoints:
                 endpoints[node_id] = self._endpoint(node_id, offer)
 
     def _endpoint(self, node_id: str, offer: Offer) -> RemoteEndpoint:
-        return RemoteEndpoint(self._mesh, node_id, offer, self._names)
+        return RemoteEndpoint(self._mesh, node_id, offer, self._names, self.on_use)
 
     def forget(self, node_id: str, *, has_crashed: bool = False) -> None:
         """Remove all endpoints of a departed node. After a crash, remember the models that only it offered."""

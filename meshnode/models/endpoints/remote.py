@@ -28,6 +28,7 @@ PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles 
 QUEUE_TIMEOUT_S = 600.0  # allowed for queueing on the peer, on top of the endpoint's own timeout
 LOOKUP_TIMEOUT_S = 2.0
 GOSSIP_DELAY_S = 1.0  # for this long, the load in a response is more current than any advertised one
+_LIVE_FIELDS = ("state", "places", "in_flight", "first_token_ms", "tokens_s", "answered", "failed", "servers_failing")
 
 
 class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
@@ -65,12 +66,25 @@ class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
 
 
 class RemoteEndpoint:
-    """A model on another node, with its last advertisement. names: returns live members' names by node id."""
+    """A model on another node, with its last advertisement and, while it is watched, its `live` load and health.
 
-    def __init__(self, mesh: Mesh, node_id: str, advertised: Offer, names: Callable[[], Mapping[str, str]]) -> None:
+    names: returns live members' names by node id. on_use: called for a request, unless `is_use_noted` is set.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        node_id: str,
+        advertised: Offer,
+        names: Callable[[], Mapping[str, str]],
+        on_use: Callable[[RemoteEndpoint], None] = lambda _: None,
+    ) -> None:
         self.node_id = node_id
         self._names = names
-        self.advertised = advertised
+        self.advertised = self._current = advertised
+        self.live: Offer | None = None
+        self.is_use_noted = False
+        self._on_use = on_use
         self._mesh = mesh
         self._window = Throttle(MAX_FORWARDED)
         self._deliveries = DeliveryQueue()
@@ -93,7 +107,7 @@ class RemoteEndpoint:
 
     def offer(self) -> Offer:
         """Return the advertisement, corrected by local observations."""
-        advertised = self.advertised
+        advertised = self._current
         failing = self._unreachable_until and asyncio.get_running_loop().time() < self._unreachable_until
         others = self._advertised_others
         if others is None or monotonic() < self._reported_at + GOSSIP_DELAY_S:
@@ -104,13 +118,24 @@ class RemoteEndpoint:
     def update(self, advertised: Offer) -> None:
         """Accept a newer advertisement."""
         self.advertised = advertised
-        self._advertised_others = max(0, advertised.in_flight - self._in_flight)
+        self._current = _with_load(advertised, self.live)
+        if self.live is None:
+            self._advertised_others = max(0, advertised.in_flight - self._in_flight)
+
+    def set_live(self, live: Offer | None) -> None:
+        """Accept the endpoint's live offer, or with None go back to the advertisement."""
+        self.live, self._current = live, _with_load(self.advertised, live)
+        self._advertised_others = max(0, self._current.in_flight - self._in_flight)
+        if live is not None:
+            self._reported_at = -math.inf
 
     async def answer(self, call: Call) -> Answer:
         """Send a request to the peer."""
         if call.form in NATIVE_ONLY and not self.advertised.upstream:
             path = PATHS.get(call.form, "responses/ID")
             raise RemoteError(f"this node's release lacks /v1/{path}; upgrade it", code="bad_answer")
+        if not self.is_use_noted:
+            self._on_use(self)
         flow = flow_of(call)
         if not self._window.try_enter(flow):
             with clock_stopped(call.origin.mark):
@@ -168,6 +193,12 @@ class RemoteEndpoint:
             own = self._in_flight - 1  # the peer no longer counts this request
             self._reported_others, self._reported_at = max(0, part.in_flight - own), monotonic()
             self._advertised_others = None
+
+
+def _with_load(advertised: Offer, live: Offer | None) -> Offer:
+    if live is None:
+        return advertised
+    return msgspec.structs.replace(advertised, **{name: getattr(live, name) for name in _LIVE_FIELDS})
 
 
 class _Parts:

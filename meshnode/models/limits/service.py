@@ -95,6 +95,7 @@ class LimitService:
         self._timer_s = math.inf
         self._failing_since_s = math.inf  # the start of the current run of failed renewals
         self._announcements: set[asyncio.Task[None]] = set()
+        self.on_wait: Callable[[], None] = lambda: None  # called when a request starts to wait for quota
         mesh.serve(Tickets, self._on_tickets)
 
     @property
@@ -248,6 +249,7 @@ class LimitService:
             raise self._no_leader()
         future = self._futures[charge] = asyncio.get_running_loop().create_future()
         self._schedule_renewal()
+        self.on_wait()
         try:
             async with asyncio.timeout(WAIT_S):
                 await future

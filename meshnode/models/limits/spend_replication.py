@@ -14,11 +14,13 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, ClassVar
 
 import structlog
 
 from channels.transport import ChannelName
+from meshnode.core.fan_out import alive_peers, is_large_mesh, request_all
 from meshnode.core.host import failed_writes
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh, Request
@@ -95,6 +97,15 @@ class SpentBySource(Request[dict[str, list[SpendTotal]]], array_like=True, froze
     query: GetSpend
 
 
+class CombinedSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
+    """Request for the totals of a node's own records and of its copies, added up."""
+
+    command: ClassVar[str] = "mesh.models.spend.combined"
+    reply: ClassVar[Any] = list[SpendTotal]
+
+    query: GetSpend
+
+
 @dataclass
 class _Progress:
     """The last serial of each table that a peer's process has stored. An older release has no `process_id`."""
@@ -120,6 +131,7 @@ class SpendReplication:
         mesh.serve(ReadSpend, self._read)
         mesh.serve(GetProcessId, lambda *_: self._new_source)
         mesh.serve(SpentBySource, lambda request, _: self._totals(request.query))
+        mesh.serve(CombinedSpend, lambda request, _: self._combined(request.query))
 
     async def run(self) -> None:
         """Roll up old rows and push new ones periodically, until cancelled."""
@@ -241,7 +253,10 @@ class SpendReplication:
         except (sqlite3.Error, OSError) as error:
             raise StorageError(f"cannot store model spend ({error}); {failed_writes.ADVICE}") from None
 
-    def _totals(self, query: GetSpend) -> dict[str, list[SpendTotal]]:
+    def _combined(self, query: GetSpend) -> list[SpendTotal]:
+        return _added_up(query, chain.from_iterable(self._totals(query, by_source=False).values()))
+
+    def _totals(self, query: GetSpend, *, by_source: bool = True) -> dict[str, list[SpendTotal]]:
         own = self._spending.sums(query.by, query.since, query.only)
         if self._database.is_empty:
             return {self._new_source: own}
@@ -250,14 +265,14 @@ class SpendReplication:
             database = self._database.connection()
             (source,) = database.execute("SELECT id FROM source").fetchone() or (self._new_source,)
             for other, *row in database.execute(
-                f"SELECT source, {query.by}, {SUMS} FROM ("  # noqa: S608 - one of By
+                f"SELECT {'source' if by_source else '0'}, {query.by}, {SUMS} FROM ("  # noqa: S608 - one of By
                 f"SELECT source, {COLUMNS} FROM copies WHERE hour >= :hour"
                 f" UNION ALL SELECT source, {COLUMNS} FROM rolled_up WHERE hour >= :month)"
                 f" WHERE source != :source AND :only IN ('', {compared_column(query.by)})"
                 f" GROUP BY 1, 2 ORDER BY 6 DESC LIMIT {10 * MAX_ROWS}",
                 {"source": source, **query_parameters(query.by, query.since, query.only)},
             ):
-                found.setdefault(other, []).append(SpendTotal(*row))
+                found.setdefault(str(other), []).append(SpendTotal(*row))
         except sqlite3.Error as error:
             raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
         return {**found, source: own}
@@ -296,9 +311,26 @@ async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: GetSpend, timeout_
         for total in totals:
             known = largest.get((source, total.name), total)
             largest[source, total.name] = max(known, total, key=lambda one: (one.calls, one.money))
+    return _added_up(query, largest.values())
+
+
+async def spend_report(mesh: Mesh, query: GetSpend, timeout_s: float) -> list[SpendTotal]:
+    """Like `mesh_spend` for all members, but in a large mesh ask only the replicas, which lag by up to a second."""
+    if is_large_mesh(mesh):
+        replicas = [member.node_id for member in replica_candidates(mesh)[: REPLICAS + 1]]
+        responses = await request_all(mesh, replicas, CombinedSpend(query), timeout_s=timeout_s)
+        if responses.replies:
+            # Each replica's total is a lower bound, because a new replica is still being filled.
+            ascending = sorted(chain.from_iterable(responses.replies.values()), key=lambda one: (one.calls, one.money))
+            return _added_up(query, {comparable(query.by, one.name): one for one in ascending}.values())
+    return await mesh_spend(mesh, alive_peers(mesh), query, timeout_s)
+
+
+def _added_up(query: GetSpend, totals: Iterable[SpendTotal]) -> list[SpendTotal]:
+    """Add up the totals of each name that the query selects, highest cost first."""
     sums: dict[str, SpendTotal] = {}
-    for (_, name), total in largest.items():
-        key = comparable(query.by, name)
+    for total in totals:
+        key = comparable(query.by, total.name)
         if comparable(query.by, query.only) in ("", key):  # older releases ignore the filter
             sums[key] = sums[key].plus(total) if key in sums else total
     return sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))

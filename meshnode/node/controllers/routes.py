@@ -17,7 +17,7 @@ from starlette.routing import Route
 
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.fan_out import request_all
+from meshnode.core.fan_out import MAX_POLLED, request_all
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Member
 from meshnode.mesh import Request as Question
@@ -55,9 +55,12 @@ class AdviceRoutes:
         """Return the routes."""
         return [Route("/advice", self.listed), Route("/advice", self.change, methods=["POST"])]
 
-    async def listed(self, _: Request) -> Response:
-        """List the advice of all live nodes that have controllers."""
-        return json_response([_described(member, advice) for member, advice in await self._advised()])
+    async def listed(self, request: Request) -> Response:
+        """List the advice of all live nodes that have controllers; with `?sample`, of this node and a few others."""
+        members, me = self._living(), self._node.mesh.me.node_id
+        if "sample" in request.query_params:
+            members = sorted(members, key=lambda member: member.node_id != me)[:MAX_POLLED]
+        return json_response([_described(*advised) for advised in await self._fan_out(members, GetAdvice())])
 
     async def change(self, request: Request) -> Response:
         """Apply an action, and respond with the updated decision or the nodes that were configured."""

@@ -89,7 +89,6 @@ function confirmCancel(run) {
     } catch {
       setText(error, "The node is not responding.");
     }
-    await refreshSection("detached");
   });
   document.body.append(dialog);
   dialog.showModal();

@@ -1,11 +1,11 @@
-// The evaluations that nodes are running for a waiting caller, with links to their stored runs.
+// The evaluations and optimisations that nodes are running for a waiting caller, with links to their stored runs.
 "use strict";
 
 // Returns the evaluations shown. A detached one is listed with the detached runs, and a stored one that has finished
 // with the recent runs.
 function drawEvaluations() {
   const stored = new Map((state.runs ?? []).map((run) => [run.run_id, run])), detached = new Set(state.detached.map((run) => run.run));
-  const found = [...state.nodes].flatMap(([id, status]) => status.evaluations.map((one) => ({ ...one, id, key: `${id} ${one.number}` })))
+  const found = state.evaluations.map((one) => ({ ...one, key: `${one.node_id} ${one.number}` }))
     .filter((one) => !detached.has(one.run) && !(one.state === "done" && stored.has(one.run)));
   sync($("evaluations"), found, (one) => one.key,
     () => make("li", {}, make("div", { class: "row" }, make("b", {}, make("a")), make("span")), make("progress", { max: 1 }), make("div", { class: "row aside" }, make("span"), make("span")), make("div", { class: "aside" })),
@@ -18,8 +18,8 @@ function drawEvaluations() {
       else if (one.state === "running") bar.removeAttribute("value");
       else bar.value = 1;
       set(bar, "aria-label", `Progress of ${one.program}`);
-      setText(under.firstChild, one.done === undefined ? "" : `${one.done}${one.total ? ` of ${one.total}` : ""} examples${one.failed ? `, ${one.failed} failed` : ""}, on ${Object.keys(one.nodes).length} node${Object.keys(one.nodes).length === 1 ? "" : "s"}${one.spent ? ` · spent ${spentOf(one.spent)}` : ""}`);
-      setTextAndTitle(under.lastChild, one.state === "running" && one.rate ? `${count(one.rate)}/s${one.seconds_left ? `, ${Math.ceil(one.seconds_left)} s left` : ""}` : `from ${nameOf(one.id)}`);
+      setText(under.firstChild, one.done === undefined ? "" : `${one.done}${one.total ? ` of ${one.total}` : ""} ${one.kind === "evaluation" ? "examples" : "trials"}${one.failed ? `, ${one.failed} failed` : ""}${one.node_count ? `, on ${one.node_count} node${one.node_count === 1 ? "" : "s"}` : ""}${one.spent ? ` · spent ${spentOf(one.spent)}` : ""}`);
+      setTextAndTitle(under.lastChild, one.state === "running" && one.rate ? `${count(one.rate)}/s${one.seconds_left ? `, ${Math.ceil(one.seconds_left)} s left` : ""}` : `from ${nameOf(one.node_id)}`);
       showText(why, (one.state === "running" ? one.waiting : one.why) ?? "");
     });
   return found;

@@ -1,19 +1,18 @@
 // The data that pages draw. Each section of `state` holds the node's latest value, and a change redraws the page:
-// every page defines `drawPage`. The sections of GET /events arrive through state.js.
+// every page defines `drawPage`. Most sections are pushed by GET /events; see also state.js.
 "use strict";
 
 const state = {
   hello: null, members: [], moves: [], variables: [], changes: [], sessions: [], rounds: [], models: [], nodes: new Map(), rates: new Map(),
-  detached: [], runs: null, runSpend: new Map(), spent: [], limits: { limits: [], waiting: {} }, advice: [],
-  stale: new Set(), // the sections whose last request failed
+  detached: [], evaluations: [], runs: null, runSpend: new Map(), spent: [], limits: { limits: [], waiting: {} }, advice: [],
+  stale: new Set(), // the sections that cannot be updated now
 };
 
-// section -> [route, milliseconds between requests]
+// section -> [route, milliseconds between requests]. These routes ask only a few nodes, whatever the size of the mesh.
 const POLLED = {
-  detached: ["/detached-runs", 2000],
   spent: ["/models/spent", 5000],
   limits: ["/models/limits", 5000],
-  advice: ["/advice", 5000],
+  advice: ["/advice?sample", 5000],
 };
 
 let frame = 0;
@@ -22,6 +21,30 @@ function draw() {
     frame = 0;
     drawPage();
   });
+}
+
+let source = null, reconnection = 0;
+
+// Receive GET /events, in place of any earlier stream. onLink gets "live", "opening" or "lost".
+// node: the id of a node whose status is needed even in a large mesh.
+function listen(onSections, onLink = () => {}, node = "") {
+  source?.close();
+  clearTimeout(reconnection);
+  source = new EventSource(node ? `/events?node=${encodeURIComponent(node)}` : "/events");
+  const setLink = (is) => {
+    state.stale[is === "live" ? "delete" : "add"]("detached");
+    onLink(is);
+    draw();
+  };
+  source.onopen = () => setLink("live");
+  source.onmessage = (event) => onSections(JSON.parse(event.data));
+  source.onerror = () => {
+    setLink(source.readyState === EventSource.CLOSED ? "lost" : "opening");
+    // EventSource does not reconnect after an error response (too many viewers, a proxy).
+    if (source.readyState !== EventSource.CLOSED) return;
+    void checkSession();
+    reconnection = setTimeout(() => listen(onSections, onLink, node), 3000);
+  };
 }
 
 const fetchOrNull = (url) => fetch(url).then((response) => (response.ok ? response.json() : null)).catch(() => null);

@@ -201,6 +201,7 @@ function createNode(one) {
 
 function pick(id) {
   picked = id;
+  if (state.members.some((one) => one.node_id === id && isPresent(one)) && !state.nodes.has(id)) connect(id);
   draw();
 }
 

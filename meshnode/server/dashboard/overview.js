@@ -27,7 +27,7 @@ function drawPage() {
 
 initTheme();
 initRequestForm();
-follow("detached", "spent", "limits");
+follow("spent", "limits");
 void refreshRecentRuns();
-addEventListener("focus", refreshRecentRuns); // for runs that no node reports, such as those of `submit --here`
+addEventListener("focus", () => refreshRecentRuns()); // for runs that no node reports, such as those of `submit --here`
 connect();

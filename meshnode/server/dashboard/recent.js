@@ -4,25 +4,31 @@
 const RECENT_RUNS = 8;
 const LIST_DELAY_MS = 2000; // lets a new run reach its store, and bounds the rate of requests
 
-let listedWork = "[]", isListDue = false;
+let listedWork = new Set(), isListDue = false;
 
-async function refreshRecentRuns() {
-  const runs = await fetchOrNull("/data/runs?limit=20");
+// nodes: the ids of the nodes to ask. Without them, every node is asked.
+async function refreshRecentRuns(nodes) {
+  const runs = await fetchOrNull(`/data/runs?limit=20${nodes ? `&from=${[...nodes].map(encodeURIComponent)}` : ""}`);
   if (!runs) return;
-  state.runs = runs;
+  const others = nodes ? (state.runs ?? []).filter((old) => !nodes.has(old.node) && !runs.some((run) => run.run_id === old.run_id)) : [];
+  state.runs = [...runs, ...others].sort((a, b) => b.created - a.created).slice(0, 20);
   draw();
-  await refreshRunSpend(runs);
+  await refreshRunSpend(state.runs);
 }
 
-// Listing runs queries every node, so do it only after work has started or ended.
+// After work has started or ended, list the runs of the nodes that store it.
 function refreshRunsOnChange() {
-  const evaluations = [...state.nodes.values()].flatMap((status) => status.evaluations);
-  const work = JSON.stringify([...state.detached, ...evaluations].map((one) => [one.run, one.status ?? one.state]));
-  if (work === listedWork || isListDue) return;
+  const idsOf = (names) => state.members.filter((one) => names.includes(one.name)).map((one) => one.node_id);
+  const work = new Map([
+    ...state.detached.map((one) => [`${one.run} ${one.status}`, idsOf(one.copies)]),
+    ...state.evaluations.map((one) => [`${one.run} ${one.state}`, [one.node_id]]),
+  ]);
+  const changed = [...work].filter(([key]) => !listedWork.has(key));
+  if (!changed.length || isListDue) return;
   isListDue = true;
   setTimeout(async () => {
-    await refreshRecentRuns();
-    [listedWork, isListDue] = [work, false];
+    await refreshRecentRuns(new Set(changed.flatMap(([, nodes]) => nodes)));
+    [listedWork, isListDue] = [new Set(work.keys()), false];
     draw();
   }, LIST_DELAY_MS);
 }

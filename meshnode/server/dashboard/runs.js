@@ -40,7 +40,11 @@ function drawPage() {
 }
 
 async function showList() {
-  follow("detached");
+  listen(({ detached }) => {
+    if (!detached) return;
+    state.detached = detached;
+    draw();
+  });
   const runs = await request("/runs", { limit: 500 }), picked = [];
   void refreshRunSpend(runs);
   $("list").hidden = false;

@@ -14,31 +14,19 @@ const isPresent = (member) => member.state === "alive" || member.state === "susp
 // Return a member's latest status, or null if it is dead or has no current status.
 const nodeStatusOf = (member) => (member && isPresent(member) && state.nodes.get(member.node_id)) || null;
 const isResponsive = (member) => member.state === "alive" || Boolean(nodeStatusOf(member));
-// Prefer a node's own status, which is newer than its gossiped load.
 const loadOf = (member) => {
-  const { slots, busy } = nodeStatusOf(member) ?? (isResponsive(member) ? member : { slots: 0, busy: 0 });
+  const { slots, busy } = isResponsive(member) ? member : { slots: 0, busy: 0 };
   return { slots, busy: Math.min(busy, slots) }; // exclude queued tasks
 };
 
 // --- incoming updates -----------------------------------------------------------------------------------------------
 
-function showLink(is, text) {
+function showLink(is) {
   set($("link"), "data-state", is);
-  setText($("link-text"), text);
+  setText($("link-text"), is === "live" ? "live" : "connection lost, reconnecting");
 }
 
-function connect() {
-  const source = new EventSource("/events");
-  source.onopen = () => showLink("live", "live");
-  source.onmessage = (event) => take(JSON.parse(event.data));
-  source.onerror = () => {
-    showLink(source.readyState === EventSource.CLOSED ? "lost" : "opening", "connection lost, reconnecting");
-    // EventSource does not reconnect after an error response (too many viewers, a proxy).
-    if (source.readyState !== EventSource.CLOSED) return;
-    void checkSession();
-    setTimeout(connect, 3000);
-  };
-}
+const connect = (node) => listen(take, showLink, node);
 
 function take(sections) {
   for (const [name, value] of Object.entries(sections)) {
@@ -47,6 +35,8 @@ function take(sections) {
     else applyNodeStatus(value);
   }
   if (sections.members) state.members.sort((a, b) => natural(a.name, b.name));
+  // A new stream starts with every section, and does not name the reports that it lacks.
+  if (sections.hello) for (const id of [...state.nodes.keys()]) if (!sections[`node:${id}`]) forget(id);
   if (sections.hello) setText($("me"), state.hello.name);
   detectEvents();
   draw();

@@ -12,8 +12,8 @@ POST   /detached-runs/RUN/delete               delete all copies
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
 from typing import Any, Required
 
 import msgspec
@@ -23,7 +23,7 @@ from starlette.routing import Route
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
-from meshnode.detached.api import RunHandle
+from meshnode.detached.api import RunHandle, RunStatus
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
 from meshnode.evaluation.request import EvaluationRequest
@@ -38,7 +38,7 @@ from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes.evaluate import LineBody, decode_options, read_examples
 
-STATUS_EVERY_S = 0.5
+STATUS_EVERY_S = 0.5  # without a change, the last status is repeated
 CHUNK_BYTES = 64 << 10
 # Clients may spell out defaults, also those of options that do not apply to their kind of run.
 _DEFAULTS = msgspec.structs.asdict(EvaluationRequest()) | {"metric": None, "task_timeout_s": None}
@@ -138,10 +138,11 @@ class DetachedRunRoutes:
     async def _result_lines(self, run: RunHandle) -> AsyncIterator[bytes]:
         waiting = asyncio.create_task(run.wait(keep_results=False))
         try:
-            while not (await asyncio.wait([waiting], timeout=STATUS_EVERY_S))[0]:
-                if not self._node.serving:  # the client reconnects; an open stream would delay the shutdown
-                    return
-                yield to_json({"status": await run.progress()}) + b"\n"
+            async with aclosing(_statuses_until(run, waiting)) as statuses:
+                async for status in statuses:
+                    if not self._node.serving:  # the client reconnects; an open stream would delay the shutdown
+                        return
+                    yield to_json({"status": status}) + b"\n"
             result, chunk = waiting.result(), bytearray()
             if isinstance(result, EvaluationResult):
                 async for finished in run.stored_rows():
@@ -161,6 +162,25 @@ class DetachedRunRoutes:
             yield to_json(error_body(error.code, str(error))) + b"\n"
         finally:
             waiting.cancel()
+
+
+async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenerator[RunStatus, None]:
+    """Yield each change of a run's status until a task is done."""
+    updates, status = run.updates(), None
+    change = asyncio.ensure_future(anext(updates))
+    try:
+        while True:
+            await asyncio.wait([end, change], timeout=STATUS_EVERY_S, return_when=asyncio.FIRST_COMPLETED)
+            if end.done():
+                return
+            if change.done():
+                status, change = change.result(), asyncio.ensure_future(anext(updates))
+            if status is not None:
+                yield status
+    finally:
+        change.cancel()
+        await asyncio.gather(change, return_exceptions=True)
+        await updates.aclose()
 
 
 def _summary_of(result: OptimisationResult | JobResult) -> Any:

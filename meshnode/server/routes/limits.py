@@ -10,9 +10,8 @@ GET /models/spent     mesh-wide totals: ?by=model|program|run|node|user&since=UN
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 from starlette.requests import Request
@@ -23,17 +22,15 @@ from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.errors import InvalidInput
-from meshnode.mesh import Request as MeshRequest
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
+from meshnode.models.limits.quota_waiters import quota_waiters
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
 from meshnode.models.limits.spend_records import GetSpend
-from meshnode.models.limits.spend_replication import mesh_spend
+from meshnode.models.limits.spend_replication import spend_report
 from meshnode.models.limits.user_accounts import USER
 from meshnode.models.routing.advertisements import Offer
 from meshnode.server.node_protocol import ServedNode
@@ -44,8 +41,6 @@ from meshnode.server.responses import json_response
 MAX_BODY_BYTES = 64 * 1024
 REQUEST_TIMEOUT_S = 5.0
 _UNCONFIRMED = ("unconfirmed_usd", "cut_off_usd")  # the second is the name in earlier releases
-
-R = TypeVar("R")
 
 
 class LimitRoutes:
@@ -67,9 +62,7 @@ class LimitRoutes:
         model = request.query_params.get("model")
         state = self._node.mesh.state
         await state.freshness.require_known()
-        waiting: Counter[str] = Counter()
-        for one in await self._query_all(GetQuotaWaiters()):
-            waiting.update(one)
+        waiting = await quota_waiters(self._node.mesh, REQUEST_TIMEOUT_S)
         period = self._node.models.limits.period
         limits = [
             _described(account, known, period(account, known.rules.per))
@@ -124,9 +117,8 @@ class LimitRoutes:
             since = math.nan
         if not math.isfinite(since):
             raise InvalidInput("since: must be a Unix time in seconds")
-        living = [member.node_id for member in self._node.members() if member.state == "alive"]
         query = GetSpend(by, since, only)  # type: ignore[arg-type]  # validated above
-        ordered = await mesh_spend(self._node.mesh, living, query, REQUEST_TIMEOUT_S)
+        ordered = await spend_report(self._node.mesh, query, REQUEST_TIMEOUT_S)
         names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
         return json_response(
             [
@@ -142,11 +134,6 @@ class LimitRoutes:
                 for one in ordered
             ]
         )
-
-    async def _query_all(self, message: MeshRequest[R]) -> list[R]:
-        """Send a request to all live nodes and return the successful responses."""
-        mesh = self._node.mesh
-        return list((await request_all(mesh, alive_peers(mesh), message, timeout_s=REQUEST_TIMEOUT_S)).replies.values())
 
 
 def _spelling_in_use(machine: Machine, account: str) -> str:

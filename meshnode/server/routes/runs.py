@@ -1,8 +1,10 @@
 """Data API for the run browser at /runs, covering the runs stored on any node.
 
-GET /data/runs                        the mesh's newest runs, each with the node that stores it
+GET /data/runs                        the mesh's newest runs, each with the node that stores it;
+                                      `from=ID,ID` asks only these nodes and this one
 GET /data/runs/RUN                    one run's settings, score, trials and program state
 GET /data/runs/RUN/resolve            the id that a name or "last" means, and whether that run is detached
+GET /data/runs/RUN/end                responds when an attached run with this id ends, or else after two seconds
 GET /data/runs/RUN/scores             every row's index and score, in columns
 GET /data/runs/RUN/rows?at=3,1,2      these rows, truncated unless `whole` is given
 GET /data/runs/RUN/search?text=…      the indexes of the rows that contain the text
@@ -20,16 +22,20 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.evaluation.active_runs import wait_for_end
 from meshnode.server.machine_owner import is_from_owner
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
+
+END_WAIT_S = 2.0
 
 
 class RunRoutes:
     """Handlers for /data/runs."""
 
     def __init__(self, node: ServedNode) -> None:
+        self._mesh = node.mesh
         self._local = MeshRuns(node, "local")
         self._remote = MeshRuns(node, "remote")
 
@@ -40,6 +46,7 @@ class RunRoutes:
             Route("/data/runs", self.newest),
             Route("/data/runs/{run}", self._handler("run")),
             Route("/data/runs/{run}/resolve", self._resolve),
+            Route("/data/runs/{run}/end", self._end),
             Route("/data/runs/{run}/beside/{other}", self._handler("beside")),
             *(Route(f"/data/runs/{{run}}/{name}", self._handler(name)) for name in parts),
         ]
@@ -47,7 +54,12 @@ class RunRoutes:
     async def newest(self, request: Request) -> Response:
         """List the newest runs of the mesh."""
         runs = await self._runs_for(request)
-        return json_response(await runs.newest(dict(request.query_params)))
+        params = dict(request.query_params)
+        only = params.pop("from").split(",") if "from" in params else None
+        return json_response(await runs.newest(params, only))
+
+    async def _end(self, request: Request) -> Response:
+        return json_response({"ended": await wait_for_end(self._mesh.live, request.path_params["run"], END_WAIT_S)})
 
     async def _resolve(self, request: Request) -> Response:
         runs = await self._runs_for(request)

@@ -2,19 +2,20 @@
 
 Each event is a JSON object of sections: all of them at first, then only changed ones. Events are sent at most every
 PAUSE_S and no faster than the client reads; changes in between are coalesced. An idle stream gets a keepalive comment
-every BEAT_S.
+every BEAT_S. `?node=ID` includes that node's status report even in a large mesh.
 """
 
 from __future__ import annotations
 
 import asyncio
 
+from starlette.datastructures import QueryParams
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.sse import data_event
 from meshnode.server.status.mesh_status import LiveMeshStatus
 
-PAUSE_S = 0.1
+PAUSE_S = 0.03
 BEAT_S = 10.0
 RETRY_MS = 1000
 
@@ -28,7 +29,8 @@ class EventsEndpoint:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Stream changes until the client disconnects."""
         headers = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no")]
-        viewer = self._mesh_status.join() if scope["method"] == "GET" else None
+        node_id = QueryParams(scope["query_string"]).get("node")
+        viewer = self._mesh_status.join(node_id) if scope["method"] == "GET" else None
         if viewer is None:
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await send({"type": "http.response.body", "body": b""})

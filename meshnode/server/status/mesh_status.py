@@ -1,7 +1,7 @@
 """Live status of the whole mesh, maintained only while a viewer is connected.
 
-Members and variables are pushed as they change. Node status is polled over the telemetry channel, once a second per
-node and at most a hundred nodes a second, and is dropped when a node dies, leaves or stops responding.
+Everything is pushed: members by gossip, variables by the log, and runs, slots and endpoint load on the real-time
+channel. Up to a hundred nodes also send a status report once a second; see `peer_reports`.
 
 The status consists of sections, each encoded once per change. A viewer tracks only the names of its unsent sections, so
 a slow one skips outdated values and buffers nothing.
@@ -14,7 +14,9 @@ a slow one skips outdated values and buffers nothing.
     sessions        live sessions, newest first
     rounds          recent demo selection rounds: participation, votes, certificate
     models          each model endpoint's node and statistics, once there is one
-    node:ID         that member's NodeStatusReport; null once it is gone
+    evaluations     running and recent evaluations and optimisations, with the id of their coordinator
+    detached        the RunStatus of unfinished detached runs, and of those that have ended meanwhile
+    node:ID         that member's NodeStatusReport; null once it is gone or silent
 """
 
 from __future__ import annotations
@@ -33,24 +35,25 @@ from consensus.machines.rounds import RoundChange
 from consensus.machines.sessions import SessionChange
 from meshnode.cluster.relay.routes import describe_route
 from meshnode.errors import MeshError
+from meshnode.evaluation.active_runs import RUNS, summarize_run
 from meshnode.mesh import Member
 from meshnode.models.routing.advertisements import Offer
 from meshnode.optimization.demos import RoundProgress
 from meshnode.optimization.demos.select import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
+from meshnode.server.status.detached_statuses import follow_detached_runs
 from meshnode.server.status.member_history import MemberHistory
-from meshnode.server.status.node_status import GetNodeStatus, status_reporter
+from meshnode.server.status.node_status import NodeStatusReport, status_reporter
+from meshnode.server.status.peer_reports import MAX_DETAILED, PeerReports
 from meshnode.server.status.sessions_and_rounds import RoundReports, describe_sessions
 from meshnode.state.variables import Watch
 
-POLL_INTERVAL_S = 1.0
-POLL_TIMEOUT_S = 2.0
-MAX_MISSED_POLLS = 2  # consecutive missed polls before a node is dropped; telemetry is lossy
-MAX_CONCURRENT_POLLS = 32
-MAX_POLLS = 100  # per poll interval
-COALESCE_S = 0.05  # members and variables often change in bursts
-MEMBERS_PER_S = 1_000  # members encoded per second; any change re-encodes all of them
+REFRESH_S = 1.0
+REQUEST_TIMEOUT_S = 2.0
+COALESCE_S = 0.03  # changes often come in bursts
+ITEMS_PER_S = 1_000  # members or endpoints encoded per second; any change re-encodes all of them
+MAX_RUNS = 200
 MAX_CHANGES = 50
 MAX_VARIABLES = 500
 MAX_ENDPOINTS = 500
@@ -60,9 +63,13 @@ log = structlog.get_logger("meshnode.picture")
 
 
 class Viewer:
-    """A subscriber to the mesh status. `take` returns everything at first, then only changes."""
+    """A subscriber to the mesh status. `take` returns everything at first, then only changes.
 
-    def __init__(self, mesh_status: LiveMeshStatus) -> None:
+    node_id: a node whose status report the viewer needs, however large the mesh is.
+    """
+
+    def __init__(self, mesh_status: LiveMeshStatus, node_id: str | None) -> None:
+        self.node_id = node_id
         self._mesh_status = mesh_status
         self._stale: dict[str, None] = dict.fromkeys(mesh_status.sections)  # ordered set
         self._wake = asyncio.Event()
@@ -96,10 +103,10 @@ class LiveMeshStatus:
         self._local_status = status_reporter(node)
         self._viewers: set[Viewer] = set()
         self._tasks: list[asyncio.Task[None]] = []
-        self._polls: dict[str, asyncio.Task[None]] = {}
-        self._due: deque[str] = deque()  # nodes still to poll in this interval
-        self._polled_at: dict[str, float] = {}  # each node's last poll, in loop time
-        self._missed: dict[str, int] = {}  # consecutive missed polls per node
+        self._live_runs: dict[str, list[dict[str, Any]]] = {}  # by node id
+        self._live_offers: dict[str, dict[str, Offer]] = {}
+        self._models_changed = asyncio.Event()
+        self._stop_rounds: Callable[[], None] | None = None
         self._changes: deque[Any] = deque(maxlen=MAX_CHANGES)
         self._rounds = RoundReports()
         self._history = MemberHistory()  # persists while there are no viewers
@@ -107,13 +114,13 @@ class LiveMeshStatus:
         self._stop_listening: list[Callable[[], None]] = []
         self.sections: dict[str, bytes] = {}
 
-    def join(self) -> Viewer:
+    def join(self, node_id: str | None = None) -> Viewer:
         """Add a viewer. Raises MeshError if there are too many."""
         if len(self._viewers) >= MAX_VIEWERS:
             raise MeshError(f"this node already has {MAX_VIEWERS} viewers; connect to another node")
         if not self._viewers:
             self._open()
-        viewer = Viewer(self)
+        viewer = Viewer(self, node_id)
         self._viewers.add(viewer)
         return viewer
 
@@ -124,10 +131,8 @@ class LiveMeshStatus:
             for stop in self._stop_listening:
                 stop()
             self._stop_listening.clear()
-            tasks = [*self._tasks, *self._polls.values()]
-            self._tasks.clear()
-            self._polls.clear()
-            self._due.clear()
+            self._follow_rounds(False)
+            tasks, self._tasks = self._tasks, []
             for task in tasks:
                 task.cancel()
             if tasks:
@@ -136,6 +141,8 @@ class LiveMeshStatus:
     def _open(self) -> None:
         self.sections.clear()
         self._changes.clear()
+        peers = PeerReports(self._node, self._on_status, self._models_changed.set)
+        self._live_offers = peers.offers
         self._put("hello", self._hello())
         self._put_members(late=True)
         # Watch from version 0, so that the dashboard starts with the retained history.
@@ -144,15 +151,20 @@ class LiveMeshStatus:
         self._put_variables()
         self._put_shared()
         self._put_models()
+        self._live_runs.clear()
+        self._put_runs()
         self._stale.set()
         self._put(f"node:{self._node.ready['node_id']}", self._local_status())
         mesh = self._node.mesh
         states = {id(state): state for state in (mesh.state, self._node.variables.state)}
         listening = [state.listen(self._on_state_change) for state in states.values()]
-        self._stop_listening = [*listening, mesh.subscribe(RoundProgress, self._on_round_progress)]
+        self._stop_listening = [*listening, peers.close, mesh.live.watch(RUNS, self._on_runs)]
         loop = asyncio.get_running_loop()
         works: list[Coroutine[Any, Any, None]] = [
-            self._poll_loop(),
+            self._refresh_loop(peers),
+            peers.poll_earlier_releases(self._on_polled),
+            follow_detached_runs(self._node, partial(self._put, "detached")),
+            self._follow_models(),
             self._follow_members(),
             self._follow_variables(watch),
             self._follow_shared(),
@@ -197,10 +209,12 @@ class LiveMeshStatus:
         self._put("sessions", describe_sessions(self._node.variables.state.machine))
         self._put("rounds", self._rounds.describe(self._node.mesh.state.machine))
 
-    def _put_models(self) -> None:
-        offers = self._node.models.offers()[:MAX_ENDPOINTS]
+    def _put_models(self) -> list[tuple[str, Offer]]:
+        offers, live = self._node.models.offers(), self._live_offers
         if offers or "models" in self.sections:
-            self._put("models", [_offered(*one) for one in offers])
+            shown = ((node_id, live.get(node_id, {}).get(one.model, one)) for node_id, one in offers[:MAX_ENDPOINTS])
+            self._put("models", [_offered(*one) for one in shown])
+        return offers
 
     # Update sources.
 
@@ -219,7 +233,7 @@ class LiveMeshStatus:
             self._stale.clear()
             own = self._node.mesh.me.node_id
             with contextlib.suppress(MeshError):  # a node does not receive its own broadcasts
-                for report in await self._node.mesh.request(own, GetRecentRounds(), timeout_s=POLL_TIMEOUT_S):
+                for report in await self._node.mesh.request(own, GetRecentRounds(), timeout_s=REQUEST_TIMEOUT_S):
                     self._rounds.record(own, report)
             self._put_shared()
 
@@ -227,8 +241,8 @@ class LiveMeshStatus:
         while True:
             watch = self._node.mesh.watch()  # a fresh watch, since the snapshot below covers earlier changes
             members = self._put_members()
+            await asyncio.sleep(max(COALESCE_S, len(members) / ITEMS_PER_S))
             await anext(watch)
-            await asyncio.sleep(max(COALESCE_S, len(members) / MEMBERS_PER_S))
 
     async def _follow_variables(self, watch: Watch) -> None:
         try:
@@ -240,46 +254,51 @@ class LiveMeshStatus:
         finally:
             watch.close()
 
-    async def _poll_loop(self) -> None:
+    async def _follow_models(self) -> None:
         while True:
-            members = self._put_members()
-            own = self._node.ready["node_id"]
-            live = {one.node_id for one in members if one.state in ("alive", "suspect")} - {own}
-            known = {f"node:{node_id}" for node_id in (own, *live)}
-            for section in [name for name in self.sections if name.startswith("node:") and name not in known]:
-                self._drop(section)
-            self._put(f"node:{own}", self._local_status())
+            await self._models_changed.wait()
+            self._models_changed.clear()
+            await asyncio.sleep(max(COALESCE_S, len(self._put_models()) / ITEMS_PER_S))
+
+    async def _refresh_loop(self, peers: PeerReports) -> None:
+        """Refresh what this node knows without being notified, and choose the peers that report in detail."""
+        while True:
+            members, own = self._put_members(), self._local_status()
+            self._put(f"node:{own.node_id}", own)
             self._put_shared()
-            self._put_models()
-            self._missed = {node_id: count for node_id, count in self._missed.items() if node_id in live}
-            self._polled_at = {node_id: self._polled_at.get(node_id, 0.0) for node_id in live}
-            self._due = deque(sorted(live - self._polls.keys(), key=self._polled_at.__getitem__)[:MAX_POLLS])
-            self._start_polls()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            preferred = {own.leader, *(own.voters or ()), *(viewer.node_id for viewer in self._viewers)}
+            peers.select(members, preferred, serving={node_id for node_id, _ in self._put_models()})
+            self._follow_rounds(len(members) <= MAX_DETAILED)
+            await asyncio.sleep(REFRESH_S)
 
-    def _start_polls(self) -> None:
-        while self._due and len(self._polls) < MAX_CONCURRENT_POLLS:
-            node_id = self._due.popleft()
-            loop = asyncio.get_running_loop()
-            self._polled_at[node_id] = loop.time()
-            task = loop.create_task(self._poll(node_id), name="look")
-            self._polls[node_id] = task
-            task.add_done_callback(partial(self._on_polled, node_id))
+    def _follow_rounds(self, is_wanted: bool) -> None:
+        """Subscribe to validators' votes, or stop. That connects to every member, so large meshes rely on the log."""
+        if is_wanted and self._stop_rounds is None:
+            self._stop_rounds = self._node.mesh.subscribe(RoundProgress, self._on_round_progress)
+        elif not is_wanted and self._stop_rounds is not None:
+            self._stop_rounds()
+            self._stop_rounds = None
 
-    def _on_polled(self, node_id: str, _: asyncio.Task[None]) -> None:
-        self._polls.pop(node_id, None)
-        self._start_polls()
-
-    async def _poll(self, node_id: str) -> None:
-        try:
-            status = await self._node.mesh.request(node_id, GetNodeStatus(), timeout_s=POLL_TIMEOUT_S)
-        except MeshError:
-            self._missed[node_id] = missed = self._missed.get(node_id, 0) + 1
-            if missed >= MAX_MISSED_POLLS:
-                self._drop(f"node:{node_id}")
+    def _on_status(self, node_id: str, status: NodeStatusReport | None) -> None:
+        if status is None:
+            self._drop(f"node:{node_id}")
         else:
-            self._missed.pop(node_id, None)
             self._put(f"node:{node_id}", status)
+
+    def _on_polled(self, node_id: str, status: NodeStatusReport | None) -> None:
+        self._on_status(node_id, status)
+        self._on_runs(node_id, None if status is None else [summarize_run(one) for one in status.evaluations])
+
+    def _on_runs(self, node_id: str, runs: list[dict[str, Any]] | None) -> None:
+        if runs is None:
+            self._live_runs.pop(node_id, None)
+        else:
+            self._live_runs[node_id] = runs
+        self._put_runs()
+
+    def _put_runs(self) -> None:
+        by_node = sorted(self._live_runs.items())
+        self._put("evaluations", [{"node_id": node_id, **one} for node_id, runs in by_node for one in runs][:MAX_RUNS])
 
 
 def _describe(member: Member) -> dict[str, Any]:

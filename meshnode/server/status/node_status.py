@@ -1,7 +1,7 @@
-"""A node's status report. It is only sent on request, so an unwatched mesh has no status traffic.
+"""A node's status report. It is sent only while it is watched or requested, so an unwatched mesh has no status traffic.
 
-The dashboard and `meshnode top` poll each member once a second over the lossy telemetry channel. Counters are
-cumulative, and viewers compute rates. A report is cached for `FRESH_S`.
+The dashboard and `meshnode top` receive it once a second over the lossy telemetry channel. Counters are cumulative,
+and viewers compute rates. A report is cached for `FRESH_S`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from meshnode.core.host.system_info import resident_bytes
+from meshnode.core.live.service import Topic
 from meshnode.mesh import ChannelName, Request
 from meshnode.server.node_protocol import ServedNode
 
@@ -78,6 +79,9 @@ class NodeStatusReport(msgspec.Struct, frozen=True, kw_only=True):
     asked_by: dict[str, int] = {}
     roles: list[dict[str, Any]] = []
     unbuilt: dict[str, str] = {}
+
+
+STATUS: Topic[NodeStatusReport] = Topic("mesh.status", NodeStatusReport, 1.0, is_sampled=True, channel="telemetry")
 
 
 class GetNodeStatus(Request[NodeStatusReport], array_like=True, frozen=True):

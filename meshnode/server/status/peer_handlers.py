@@ -18,7 +18,7 @@ from meshnode.errors import InvalidInput
 from meshnode.mesh import ChannelName, Request
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.status.node_reports import GetReport, encode_report
-from meshnode.server.status.node_status import GetNodeStatus, status_reporter
+from meshnode.server.status.node_status import STATUS, GetNodeStatus, status_reporter
 
 MAX_BUFFERED_SPANS = 1000  # spans buffered for a slow reader
 BATCH_S = 0.1
@@ -76,6 +76,7 @@ def matcher(text: str) -> Callable[[Span], bool]:
 def register_status_handlers(node: ServedNode) -> None:
     """Register the handlers for peers' status and span requests."""
     report = status_reporter(node)
+    node.mesh.live.provide(STATUS, report)
     node.mesh.serve(GetNodeStatus, lambda _message, _caller: report())
     node.mesh.serve(GetReport, lambda message, _caller: encode_report(node, message.name))
     node.mesh.serve(Tap, lambda message, _caller: own_spans(node, matcher(message.filter)))

@@ -19,7 +19,6 @@ DEFAULT_RESPONSES = {
     "/models/spent": [],
     "/models/limits": {"limits": [], "waiting": {}},
     "/data/runs": [],
-    "/detached-runs": [],
     "/sign-in": {"actor": None},
 }
 

@@ -12,6 +12,7 @@ ALONE = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1)}
 JOB = {
     "run": "tuning", "name": "", "kind": "job", "program": "tune.py", "metric": "", "status": "running", "reason": "",
     "owner": "alpha", "by": "", "done": 40, "total": 0, "score": 61.5, "budget": 20, "spent_usd": 5, "progress": None,
+    "copies": ["alpha"],
 }  # fmt: skip
 
 
@@ -40,12 +41,11 @@ def test_work_comes_before_models_and_budgets(page, complaints):  # noqa: F811
     ]
     budget = {"for": "user", "name": "alice", "budget_usd": 50, "budget_per": "day", "spent_usd": 10}
     responses = {
-        "/detached-runs": [JOB],
         "/data/runs": runs,
         "/models/spent?by=run": [{"run": "gepa", "usd": 3.5, "unpriced_calls": 0}],
         "/models/limits": {"limits": [budget], "waiting": {}},
     }
-    show(page, {**ALONE, "models": [OFFER]}, responses)
+    show(page, {**ALONE, "models": [OFFER], "detached": [JOB]}, responses)
     expect(headings(page)).to_have_text(
         ["Queued and running", "Recent runs and jobs", "Models", "Spend and budgets", "Try a model"]
     )

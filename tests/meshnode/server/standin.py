@@ -7,7 +7,9 @@ from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any, Literal
 
+from meshnode.cluster.membership.live_slots import SLOTS
 from meshnode.core.config.node import Config
+from meshnode.core.live.service import LiveValues, NodeWatch
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
@@ -44,6 +46,8 @@ class Alone:
 
     def __init__(self) -> None:
         self.state = InstantState()
+        self.sent: list[tuple[str, str]] = []  # the channel and peer of each live message
+        self.live = LiveValues("aa", lambda channel, peer, *_: self.sent.append((channel, peer)))
         self.subscribed: dict[type[Any], Callable[[str, Any], None]] = {}
 
     def members(self) -> list[Member]:
@@ -141,6 +145,9 @@ class StandIn:
             ),
             Member(name="node-b", node_id="bb", state="dead", address="127.0.0.1:7800", programs=frozenset({"qa"})),
         ]
+
+    def watch_slots(self) -> NodeWatch:
+        return self.mesh.live.watch_nodes(SLOTS, lambda *_: None)
 
     def round_trips(self) -> dict[str, float]:
         return {"bb": 0.0125}

@@ -27,7 +27,7 @@ RULES = {
         /models /models/limits /models/spent
         /variables /variables/{name} /variables/{name}/history /variables/{name}/watch
         /data/runs /data/runs/{run} /data/runs/{run}/beside/{other} /data/runs/{run}/rows /data/runs/{run}/scores
-        /data/runs/{run}/records /data/runs/{run}/resolve /data/runs/{run}/search
+        /data/runs/{run}/end /data/runs/{run}/records /data/runs/{run}/resolve /data/runs/{run}/search
         /detached-runs /detached-runs/{run} /detached-runs/{run}/result
         /jobs/{run} /jobs/{run}/log /jobs/{run}/files /jobs/{run}/files/{path}
     """,

@@ -17,6 +17,7 @@ import meshnode
 from channels.channel_set import ChannelSet
 from channels.spec import CHANNELS
 from consensus.machines.formats import NEWEST
+from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.cluster.membership.messages import Record
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.cluster.membership.service import Membership
@@ -95,6 +96,7 @@ class Node:
         self._channels = self._open_channels(lan)
         self._socket = GossipSocket(lan.datagrams, self.address, self.meter)
         self.membership = self._membership(mesh_id)
+        self.slots = LiveSlots(self.mesh, self.membership)
         self.replication = self._replication()
         self.config = meshnode.Config(models=models_of(number))
         self.models = self._models()
@@ -125,7 +127,7 @@ class Node:
 
     def _membership(self, mesh_id: str | None) -> Membership:
         started, key = time.time_ns() // 1000, bytes(32)
-        info = ReleaseInfo(meshnode.__version__, NEWEST, slots=SLOTS, voter="auto", diskless=True)
+        info = ReleaseInfo(meshnode.__version__, NEWEST, slots=SLOTS, voter="auto", diskless=True, live_values=True)
         record = Record(
             self.node_id,
             f"node-{self.number}",
@@ -146,7 +148,7 @@ class Node:
             request=self.dispatch.request,
             introduce=lambda _: None,  # see `OnDemandChannel`
             forget=self._forget,
-            changed=self.directory.apply,
+            changed=self.mesh.apply,
             forgotten=self.directory.forget,
             fail=self.failures.append,
             mesh_id=mesh_id,
@@ -223,7 +225,7 @@ class Node:
 
     def _set_busy(self, busy: int) -> None:
         self.busy = busy
-        self.membership.set_load(0 if self.models.advertiser.is_leaving else SLOTS, min(SLOTS, busy))
+        self.slots.set_load(0 if self.models.advertiser.is_leaving else SLOTS, min(SLOTS, busy))
 
     async def withdraw(self, model: str) -> None:
         """Remove a model from the configuration, and reload it."""
@@ -242,6 +244,8 @@ class Node:
 
     async def crash(self) -> None:
         """Stop without a word. Peers see their connections close."""
+        self.slots.close()
+        self.mesh.live.close()
         await self._socket.close()
         await self._channels.close()
         await self._supervisor.close()

@@ -188,7 +188,8 @@ class World:
 
         async def coordinate() -> None:
             evaluation = Evaluation(self.coordinator.mesh, PROGRAM, examples, settings, on_row=counted.append)
-            results.append(await evaluation.run())
+            with self.coordinator.slots.scheduling(PROGRAM):
+                results.append(await evaluation.run())
 
         await self.coordinator.do(coordinate)
         check(sorted(row.index for row in counted) == list(range(count)), "each row is counted once")

@@ -15,10 +15,11 @@ from meshnode.errors import UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import GetSpend, SpendTotal
 from meshnode.server.http_server import HttpServer
-from meshnode.server.status import mesh_status
+from meshnode.server.status import mesh_status, peer_reports
 from meshnode.server.status.mesh_status import LiveMeshStatus
-from meshnode.server.status.node_status import GetNodeStatus
+from meshnode.server.status.node_status import GetNodeStatus, status_reporter
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
+from tests.support.waiting import until
 
 
 async def events(response: httpx.Response) -> AsyncIterator[dict[str, Any]]:
@@ -33,7 +34,8 @@ async def test_first_event_has_all_sections(node: StandIn, client: httpx.AsyncCl
         assert response.headers["content-type"] == "text/event-stream"
         assert response.headers["x-frame-options"] == "DENY"
         first = await anext(events(response))
-    assert set(first) == {"hello", "members", "moves", "variables", "changes", "sessions", "rounds", "node:aa"}
+    shared = {"variables", "changes", "sessions", "rounds"}
+    assert set(first) - {"detached"} == {"hello", "members", "moves", *shared, "evaluations", "node:aa"}
     assert first["hello"] == {"name": "node-a", "node_id": "aa", "mesh_id": "m", "edits": False}
     assert [(one["name"], one["state"]) for one in first["members"]] == [("node-a", "alive"), ("node-b", "dead")]
     assert [(one["name"], one["value"]) for one in first["variables"]] == [("retries", 3)]
@@ -81,8 +83,9 @@ async def test_removed_node_is_sent_as_null(node: StandIn) -> None:
     await live_status.leave(viewer)
 
 
-async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_status, "POLL_INTERVAL_S", 0.01)
+async def test_dead_or_unresponsive_node_of_an_earlier_release_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_status, "REFRESH_S", 0.01)
+    monkeypatch.setattr(peer_reports, "POLL_INTERVAL_S", 0.01)
     states: dict[str, Any] = {"dies": "alive", "hangs": "alive"}
     silent: set[str] = set()
 
@@ -92,7 +95,7 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
 
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
         if isinstance(message, GetNodeStatus) and peer not in silent:
-            return {"busy": 1}
+            return status_reporter(node)()
         raise Unreachable("it does not answer")
 
     node = Three()
@@ -100,19 +103,19 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
     live_status = LiveMeshStatus(node)
     viewer = live_status.join()
 
-    async def until(names: set[str]) -> None:
+    async def until_shown(names: set[str]) -> None:
         async with asyncio.timeout(PATIENCE_S):
             while {name for name in live_status.sections if name.startswith("node:")} != {"node:aa", *names}:
                 await viewer.changed(1.0)
                 viewer.take()
 
-    await until({"node:dies", "node:hangs"})
+    await until_shown({"node:dies", "node:hangs"})
     silent.add("hangs")
-    await until({"node:dies"})
+    await until_shown({"node:dies"})
     states["dies"] = "dead"
-    await until(set())
+    await until_shown(set())
     silent.clear()
-    await until({"node:hangs"})
+    await until_shown({"node:hangs"})
     await live_status.leave(viewer)
 
 
@@ -159,35 +162,29 @@ async def test_nothing_runs_once_the_last_viewer_is_gone(node: StandIn, client: 
         assert [task for task in asyncio.all_tasks() if task.get_name() == "picture"]
     async with asyncio.timeout(PATIENCE_S):
         # The server notices a closed link in its own time, and has no event for it.
-        while [t for t in asyncio.all_tasks() if t.get_name() in ("picture", "look", "events")]:  # noqa: ASYNC110
+        while [t for t in asyncio.all_tasks() if t.get_name() in ("picture", "events")]:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
 
-async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_status, "POLL_INTERVAL_S", 0.01)
-    names = [f"n{number}" for number in range(300)]
-    polled: list[str] = []
-    all_polled = asyncio.Event()
-
-    class Large(StandIn):
-        def members(self) -> list[Member]:
-            return [Member(name=name, node_id=name, state="alive", address="h:1") for name in names]
-
-    async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
-        if isinstance(message, GetNodeStatus):
-            polled.append(peer)
-            if len(polled) == 2 * len(names):
-                all_polled.set()
-        raise Unreachable("it does not matter here")
-
-    node = Large()
-    node.mesh.request = request
+async def test_large_mesh_is_not_polled_and_few_nodes_are_watched(node: StandIn) -> None:
+    members = [
+        Member(name=f"n{number}", node_id=f"n{number}", state="alive", address="h:1", slots=8, live_values=True)
+        for number in range(1000)
+    ]
+    node.members = lambda: members
+    requested: list[str] = []
+    request = node.mesh.request
+    node.mesh.request = lambda peer, *args, **options: requested.append(peer) or request(peer, *args, **options)
     live_status = LiveMeshStatus(node)
-    viewer = live_status.join()
-    async with asyncio.timeout(PATIENCE_S):
-        await all_polled.wait()
+    viewer = live_status.join("n999")
+    await until(lambda: requested and node.mesh.sent)
+    assert not node.mesh.subscribed, "a subscription connects to every member"
     await live_status.leave(viewer)
-    assert set(polled[:300]) == set(polled[300:600]) == set(names), "each node is polled once per round"
+    assert set(requested) == {"aa"}
+    for channel in ("telemetry", "real_time"):
+        watched = {peer for sent_on, peer in node.mesh.sent if sent_on == channel}
+        assert len(watched) == peer_reports.MAX_DETAILED
+        assert "n999" in watched
 
 
 async def test_one_viewer_too_many_is_refused(node: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,7 +198,7 @@ async def test_one_viewer_too_many_is_refused(node: StandIn, monkeypatch: pytest
 
 
 @pytest.mark.parametrize(
-    "path", ["/", "/dashboard.css", "/page.js", "/dashboard.js", "/icon.svg", "/runs", "/runs/x", "/runs.js"]
+    "path", ["/", "/dashboard.css", "/page.js", "/feed.js", "/icon.svg", "/runs", "/runs/x", "/runs.js"]
 )
 async def test_dashboard_has_no_external_or_inline_resources(client: httpx.AsyncClient, path: str) -> None:
     response = await client.get(path)
