@@ -213,7 +213,10 @@ def _wait_for_attached(run_id: str, node: MeshConnection, fail_under: float | No
     from meshnode.cli.evaluate.command import EXIT_FAILED, exit_by_score
 
     while (status := _attached_status(run_id, node))["status"] == "running":
-        time.sleep(RETRY_S)
+        try:
+            get(node, f"/data/runs/{run_id}/end")
+        except MeshError:  # an earlier release, or a problem that the next request reports
+            time.sleep(RETRY_S)
     _print_attached(status, as_json=as_json)
     if status["status"] != "done":
         click.get_current_context().exit(EXIT_FAILED)
