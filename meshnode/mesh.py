@@ -16,7 +16,7 @@ from consensus.machines import formats
 from consensus.machines.composite import Change, Command, Machine, Result
 
 if TYPE_CHECKING:
-    from meshnode.core.live.service import LiveValues
+    from meshnode.core.live.service import LiveValues, NodeWatch
     from meshnode.core.state_freshness import Freshness
 
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
@@ -169,6 +169,10 @@ class Mesh(Protocol):
     @property
     def live(self) -> LiveValues:
         """Values that are pushed to the nodes that watch them."""
+        ...
+
+    def watch_slots(self) -> NodeWatch:
+        """Return a watch that keeps the `slots` and `busy` of its nodes current in `members`."""
         ...
 
     def members(self) -> list[Member]:

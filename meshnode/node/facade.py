@@ -9,7 +9,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from meshnode.core.live.service import COMMANDS, LiveValues
+from meshnode.cluster.membership.live_slots import LiveSlots
+from meshnode.core.live.service import COMMANDS, LiveValues, NodeWatch
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import encode_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, MeshError, Unreachable
@@ -30,6 +31,7 @@ class NodeMesh:
         self._dispatch = dispatch
         self._state: State | None = None
         self._variables: State | None = None
+        self._slots: LiveSlots | None = None
         self.live = LiveValues(node_id, self._cast_live)
         for channel, command in COMMANDS.items():
             dispatch.serve_raw(command, partial(self.live.receive, channel))
@@ -49,6 +51,15 @@ class NodeMesh:
     def attach(self, state: State) -> None:
         """Attach the replicated state."""
         self._state = state
+
+    def attach_slots(self, slots: LiveSlots) -> None:
+        """Attach the service behind `watch_slots`."""
+        self._slots = slots
+
+    def watch_slots(self) -> NodeWatch:
+        """Return a watch that keeps the `slots` and `busy` of its nodes current in `members`."""
+        assert self._slots is not None, "call attach_slots() first"
+        return self._slots.watch()
 
     def track_writes_in(self, state: State) -> None:
         """Make tasks requested by this node see its earlier writes to `state`."""

@@ -66,7 +66,6 @@ from meshnode.workers.deploy.pinning import deployed_code
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
-    from meshnode.core.live.service import NodeWatch
     from meshnode.detached.api import DetachedRuns
     from meshnode.evaluation.results import EvaluationResult
     from meshnode.jobs.api import Jobs
@@ -149,6 +148,7 @@ class Node:
             self._parts = await self._assembly(self._stack).make()
             await self._stack.enter_async_context(self._failed_writes.retrying())
             MeshRuns(self, "peer").serve()
+            self.mesh.attach_slots(self._parts.slots)
             self.active_evaluations.publish(self.mesh.live)
             if self._parts.http_listener is not None and self._http is not None:
                 register_status_handlers(self)
@@ -351,10 +351,6 @@ class Node:
     def live(self) -> LiveTopics:
         """Publish and subscribe on the real-time channel: `node.live.publish("best", 0.9)`."""
         return self._running().live
-
-    def watch_slots(self) -> NodeWatch:
-        """Return a watch that keeps the `slots` and `busy` of its nodes current in `members`."""
-        return self._running().slots.watch()
 
     def round_trips(self) -> Mapping[str, float]:
         """Return the smoothed gossip round-trip time in seconds to each probed member, by node id."""

@@ -13,7 +13,6 @@ from meshnode.state.variables import Variables
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
-    from meshnode.core.live.service import NodeWatch
     from meshnode.models.service import Models
     from meshnode.optimization.promotion import Programs
     from meshnode.server.gateway.api_key import SharedKey
@@ -135,10 +134,6 @@ class ServedNode(Protocol):
     @property
     def spans(self) -> SpanRecorder | None:
         """Recent trace spans, or None if tracing is off."""
-        ...
-
-    def watch_slots(self) -> NodeWatch:
-        """Return a watch that keeps the `slots` and `busy` of its nodes current in `members`."""
         ...
 
     def progress(self) -> list[dict[str, Any]]:

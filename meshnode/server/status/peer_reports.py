@@ -33,7 +33,7 @@ class PeerReports:
         self._on_offers = on_offers
         self._statuses = node.mesh.live.watch_nodes(STATUS, on_status)
         self._endpoints = node.mesh.live.watch_nodes(ENDPOINTS, self._receive_offers)
-        self._slots = node.watch_slots()
+        self._slots = node.mesh.watch_slots()
         self._polled: set[str] = set()
         self.offers: dict[str, dict[str, Offer]] = {}  # by node id and model
 

@@ -53,6 +53,9 @@ class Alone:
     def members(self) -> list[Member]:
         return [self.me]
 
+    def watch_slots(self) -> NodeWatch:
+        return self.live.watch_nodes(SLOTS, lambda *_: None)
+
     def serve(self, kind: Any, responder: Any) -> None:
         del kind, responder
 
@@ -145,9 +148,6 @@ class StandIn:
             ),
             Member(name="node-b", node_id="bb", state="dead", address="127.0.0.1:7800", programs=frozenset({"qa"})),
         ]
-
-    def watch_slots(self) -> NodeWatch:
-        return self.mesh.live.watch_nodes(SLOTS, lambda *_: None)
 
     def round_trips(self) -> dict[str, float]:
         return {"bb": 0.0125}
