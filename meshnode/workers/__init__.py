@@ -6,7 +6,7 @@
     supervisor           starts, monitors, replaces and reloads workers; `supervised_worker` is its record of one
     timeout_enforcement  interrupts or kills blocked workers
     hosts, process_host  workers as threads, or as processes behind a local ZeroMQ socket
-    runner               runs programs, metrics and tools inside a worker
+    runner               runs programs, metrics and tools inside a worker; `tool_client` sends their tool calls
     process              the entry point of a worker process
 
 The path of a task:

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import inspect
 import os
-import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping
@@ -19,12 +18,11 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
-from channels.errors import Fault
 from meshnode import usage
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
+from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, to_fault
 from meshnode.programs.app import App
 from meshnode.programs.tasks.ownership import begin_call
 from meshnode.programs.tasks.result import BatchScore, TaskError, TaskReply
@@ -49,7 +47,6 @@ from meshnode.workers.protocol import (
     Stuck,
     Task,
     TimedOut,
-    ToolCall,
     ToolResult,
     ToWorker,
     Variables,
@@ -67,6 +64,7 @@ from meshnode.workers.task_setup import (
     task_variables,
 )
 from meshnode.workers.threads import Interrupted, Job, Threads
+from meshnode.workers.tool_client import ToolClient
 
 STUCK_AFTER_S = 1.0  # how long an interrupted run may take to end
 CANCEL_GRACE_S = 1.0  # grace period before a cancelled run is interrupted
@@ -80,11 +78,9 @@ _NOTHING: Mapping[str, Any] = MappingProxyType({})
 
 
 class _Running:
-    """A running job. outcome: the message to send when it ends. calls: its pending tool calls."""
+    """A running job. outcome: the message to send when it ends."""
 
-    __slots__ = (
-        "calls", "dropped", "is_built", "job", "outcome", "prediction", "program", "task", "thread", "timer", "work",
-    )  # fmt: skip
+    __slots__ = ("dropped", "is_built", "job", "outcome", "prediction", "program", "task", "thread", "timer", "work")
 
     def __init__(self, job: int, work: Task | RunTool) -> None:
         self.job = job
@@ -97,7 +93,6 @@ class _Running:
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
         self.dropped = False  # timed out or cancelled: discard the result
-        self.calls: dict[int, Future[bytes]] = {}
 
 
 #: The job whose code runs here: in its thread, or in its tasks on the loop.
@@ -114,7 +109,6 @@ class Runner:
         self._name = name
         self._send = send
         self._loop = loop
-        self._loop_thread = threading.get_ident()
         self._pid = os.getpid()
         self._programs = Programs(app)
         self._threads = Threads(threads, "program")
@@ -123,8 +117,7 @@ class Runner:
         self._free_slots = threads
         self._ahead: OrderedDict[int, Task] = OrderedDict()  # prefetched tasks
         self._running: dict[int, _Running] = {}
-        self._calls: dict[int, _Running] = {}
-        self._next_call = 0
+        self._tool_client = ToolClient(send, loop, self._is_active)
         self._ended: deque[_Running] = deque()
         self._collecting = False
         self._last_message_at = loop.time()
@@ -155,7 +148,7 @@ class Runner:
         elif isinstance(message, RunTool):
             self._run_tool(message)
         elif isinstance(message, ToolResult):
-            self._answer(message)
+            self._tool_client.on_result(message)
         elif isinstance(message, Variables):
             self._variables = MappingProxyType(unpack(message.values))
 
@@ -282,10 +275,7 @@ class Runner:
                 running.task.add_done_callback(lambda _: self._finish(running))
             running.task.cancel()
         running.dropped = True
-        for call, future in running.calls.items():
-            self._calls.pop(call, None)
-            future.set_exception(why)
-        running.calls.clear()
+        self._tool_client.abandon(running.job, why)
 
     def _give_up(self, running: _Running) -> None:
         if running.job in self._running:
@@ -297,8 +287,7 @@ class Runner:
         self._running.pop(running.job, None)
         if running.timer is not None:
             running.timer.cancel()
-        for call in running.calls:
-            self._calls.pop(call, None)
+        self._tool_client.abandon(running.job)
         self._report_usage()
         if running.dropped or running.outcome is None:
             self._send(Done(running.job, TaskReply(worker=self._name)))
@@ -461,43 +450,15 @@ class Runner:
         task = running.work
         assert isinstance(task, Task), "tools have no session of their own"
         variables = task_variables(self._app, task, program, self._variables)
-        tools = Tools(partial(self._request_tool, running))
+        tools = Tools(partial(self._tool_client.call, running.job))
         names = task.program, task.id or task.session, task.mark, task.user
         session = ProgramSession(task.session, task.caller, task.attempt, variables, tools, *names)
         begin_call(names)
         _propagate_depth(running)
         return session
 
-    def _request_tool(self, running: _Running, name: str, args: dict[str, Any]) -> Any:
-        """Call a tool on behalf of a program, from any thread."""
-        if os.getpid() != self._pid:
-            raise Closed("a forked child can't call tools; call them from the parent process")
-        future: Future[bytes] = Future()
-        packed = pack(args, name=f"{name}'s arguments")
-        if threading.get_ident() == self._loop_thread:
-            self._send_call(running, name, packed, future)
-            return _unpacked(future)
-        self._loop.call_soon_threadsafe(self._send_call, running, name, packed, future)
-        return unpack(future.result())
-
-    def _send_call(self, running: _Running, name: str, args: bytes, future: Future[bytes]) -> None:
-        if running.dropped or running.job not in self._running:
-            future.set_exception(Closed("the run that called this tool has ended"))
-            return
-        self._next_call += 1
-        running.calls[self._next_call] = future
-        self._calls[self._next_call] = running
-        self._send(ToolCall(self._next_call, running.job, name, args))
-
-    def _answer(self, message: ToolResult) -> None:
-        running = self._calls.pop(message.call, None)
-        future = running.calls.pop(message.call, None) if running is not None else None
-        if future is None or future.cancelled():
-            return
-        if message.code:
-            future.set_exception(from_fault(Fault(message.code, message.message)))
-        else:
-            future.set_result(message.value)
+    def _is_active(self, job: int) -> bool:
+        return job in self._running and not self._running[job].dropped
 
 
 def _propagate_depth(running: _Running) -> None:
@@ -534,10 +495,6 @@ def _result(outcome: _Outcome) -> Any:
     if error is not None:
         raise error
     return value
-
-
-async def _unpacked(future: Future[bytes]) -> Any:
-    return unpack(await asyncio.wrap_future(future))
 
 
 def _do_nothing() -> None:

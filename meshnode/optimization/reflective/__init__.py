@@ -4,7 +4,6 @@
     adapter            runs that loop in a thread, and turns its calls into requests
     side_runs          the minibatches and reflections between trials, stored as rows of the run
     reflection_tasks   sends one reflection to its model
-    records            describes rows to the reflection model
     instructions       reads a DSPy program's instructions from a worker
     wide_steps         several proposals in each step, of which one is validated; `mesh.GEPA` uses it too
 

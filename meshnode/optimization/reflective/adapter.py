@@ -6,7 +6,7 @@ import asyncio
 import math
 import queue
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
@@ -15,13 +15,17 @@ from gepa.core.adapter import EvaluationBatch
 from gepa.proposer.reflective_mutation.reflection_lm import ReflectionProposal
 from gepa.strategies.instruction_proposal import InstructionProposalSignature
 
-from meshnode.evaluation.results import Row
-from meshnode.optimization.reflective.records import Example, records_for
+from meshnode.account import Step
+from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.evaluation.labels import split
+from meshnode.evaluation.metrics.step_feedback import values_of
+from meshnode.evaluation.results import Row, plain
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
 
 #: Instructions by predictor name; GEPA calls this a candidate.
 Texts: TypeAlias = dict[str, str]
+Example: TypeAlias = Mapping[str, Any]
 
 
 class RunMinibatches(NamedTuple):
@@ -191,3 +195,35 @@ def _batch_of(scores: Sequence[float], trajectories: list[Any] | None = None) ->
 def _prompt(instructions: str, records: Sequence[Mapping[str, Any]]) -> str:
     fields = {"current_instruction_doc": instructions, "dataset_with_feedback": records}
     return str(InstructionProposalSignature.prompt_renderer(fields))
+
+
+def records_for(predictor: str | None, rows: Iterable[tuple[Example, Row]]) -> list[dict[str, Any]]:
+    """Return a record for each row that says something about a predictor. None stands for a program's only one."""
+    records = []
+    for example, row in rows:
+        steps = [] if row.account is None else row.account.steps
+        own = steps[:1] if predictor is None and len(steps) == 1 else [one for one in steps if one.name == predictor]
+        was_skipped = predictor is not None and steps and not own and row.error is None
+        if not was_skipped and not is_infrastructure_failure(row.error):
+            records.append(_record(plain(dict(example)), row, own[-1] if own else None))
+    return records
+
+
+def _record(example: Example, row: Row, step: Step | None) -> dict[str, Any]:
+    prediction = plain(row.prediction)
+    labels = ("answer",) if prediction is None else prediction if isinstance(prediction, Mapping) else ()
+    inputs, expected, _ = split(example, prediction, labels)
+    outputs = prediction or "None."
+    if step is not None:
+        inputs, outputs = values_of(step.inputs), values_of(step.outputs)
+        if expected is None and isinstance(inputs, Mapping):
+            expected = {name: value for name, value in example.items() if name not in inputs}
+    record = {"Inputs": inputs, "Generated Outputs": outputs}
+    if row.error is None and (feedback := (step.feedback if step is not None else "") or row.feedback):
+        return record | {"Feedback": feedback}
+    if outputs != prediction and prediction:
+        record["Final Outputs of the Program"] = prediction
+    if expected:
+        record["Expected Outputs of the Program"] = expected
+    failure = None if row.error is None else f"The program failed with {row.error.type}: {row.error.message}"
+    return record | {"Feedback": failure or f"The program scored {row.score:g}."}
