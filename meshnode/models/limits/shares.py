@@ -12,6 +12,10 @@ demand expected in the next few seconds.
 Invariants: quota is used within SLICE_S of requesting it; `spent + reserved <= held`; while a request is queued, a Take
 is in flight or scheduled.
 
+If three Takes in a row each need over a second, as on a slow disk, grants would expire before they arrive. They then
+last a second beyond that latency. A delay that all grants share shifts their use without crowding it; only when the
+delay ends can a minute's usage exceed a rate limit, by the grants of those extra seconds.
+
 Unused quota expires but still counts against its limit. A request is therefore parked, with nothing leased for it,
 until the local ledger replica shows room in all its accounts. `turns` makes other nodes leave that room.
 
@@ -24,6 +28,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate, takewhile
 from typing import Protocol
@@ -39,6 +44,7 @@ LONGEST_S = 1.0  # interval when quota is scarce; kept short because the limit m
 HEARTBEAT_S = SILENT_MS / 3000  # heartbeat interval while budget is reserved
 IDLE_S = 2.0  # idle time after which slots and budget are released
 MONEY_S = 4.0  # a budget lease is sized to last this long
+_USABLE_S = 1.0  # a grant stays valid for at least this long after the usual latency
 _LOOKAHEAD_S = 2.0  # a small request is not parked if there is room this soon
 _FIRST_S = 0.25  # shortest window for estimating demand
 _MAX_LEASED_AHEAD = 64  # requests of one caller to lease for, assuming that they resemble its first
@@ -94,6 +100,8 @@ class Shares:
         self._serial = 0
         self._pending_take: Take | None = None
         self._last_take_s = -math.inf
+        self._latencies_s = deque([0.0] * 3, maxlen=3)  # of the last Takes that were answered
+        self._lease_s = SLICE_S  # lifetime of the last Take's grants
         self._checkpoints = checkpoints
         for (account, number), spent in sorted((before or {}).items()):
             self._shares.setdefault(account, AccountLeases(account)).budget_for(number, spent)
@@ -180,7 +188,8 @@ class Shares:
         if not wants and not has_parked:  # an empty Take advances log time, which makes room
             return None
         self._serial += 1
-        lapse_ms = int((self.longest_call_s + SLICE_S + 1) * 1000)
+        self._lease_s = max(SLICE_S, min(self._latencies_s) + _USABLE_S)
+        lapse_ms = int((self.longest_call_s + self._lease_s + 1) * 1000)
         self._pending_take = Take(self._node, self._epoch, self._serial, tuple(wants[:1000]), lapse_ms)
         self._last_take_s = now_s
         return self._pending_take
@@ -208,6 +217,8 @@ class Shares:
         """Apply the last Take's result (None if unknown). Return the admitted and the rejected charges."""
         take, self._pending_take = self._pending_take, None
         assert take is not None, "no Take is in flight"
+        if answer is not None:
+            self._latencies_s.append(now_s - self._last_take_s)
         for want, given in zip(take.wants, answer.given if answer is not None else (), strict=False):
             share = self._shares.get(want.account)
             if share is not None:
@@ -287,11 +298,11 @@ class Shares:
     def _apply_grant(self, now_s: float, share: AccountLeases, want: Want, given: Given) -> None:
         if want.kind in WINDOWED:
             if given.amount:
-                share.slices[want.kind].add(self._last_take_s + SLICE_S, given.amount)
+                share.slices[want.kind].add(self._last_take_s + self._lease_s, given.amount)
             if given.amount < want.wants:
                 share.not_before_s = now_s + LONGEST_S
         elif want.kind == "parallel":
-            share.slots, share.fresh_s = given.amount, self._last_take_s + SLICE_S
+            share.slots, share.fresh_s = given.amount, self._last_take_s + self._lease_s
         elif share.budget is not None and want.period == share.budget.period:
             share.budget.held = given.amount
             if given.amount < want.need <= want.wants:

@@ -18,6 +18,7 @@ PARTS = 8
 SEEDS = int(os.environ.get("SEEDS", "20"))
 ALL = Rules(requests=300, tokens=40_000, parallel=12, money=60_000)
 
+SLOW = ((0.3, 0.0), (0.0, 0.8), (0.3, 0.3), (0.0, 1.5))  # one-way delay and sync time
 A_DAY = Rules(money=20_000, per="day")
 
 
@@ -26,6 +27,8 @@ def outcome(seed: int) -> str | None:
     each = (ALL, Rules(requests=300), Rules(tokens=40_000, parallel=30), Rules(money=60_000), A_DAY)
     rules = each[seed % 5]
     mesh = World(seed, rules, nodes=(5 if rules is A_DAY else 2) + seed % 4, call_s=0.5 if seed % 2 else 3.0)
+    if seed % 7 == 6:
+        mesh.link_s, mesh.sync_s = SLOW[seed // 7 % len(SLOW)]
     try:
         mesh.run(180, calls_s=12 if seed % 3 else 40)
     except AssertionError as error:
@@ -36,6 +39,14 @@ def outcome(seed: int) -> str | None:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_no_limit_is_ever_exceeded(part: int) -> None:
     assert {seed: broken for seed in range(part, SEEDS, PARTS) if (broken := outcome(seed)) is not None} == {}
+
+
+@pytest.mark.parametrize(("link_s", "sync_s"), SLOW)
+def test_requests_are_admitted_on_slow_disks_and_links(link_s: float, sync_s: float) -> None:
+    mesh = World(1, Rules(3000, 1_000_000, 100, 10**9), nodes=2, faults=False)
+    mesh.link_s, mesh.sync_s = link_s, sync_s
+    mesh.run(60, calls_s=5)
+    assert len(mesh.began) > 200, "of about 300"
 
 
 MUTANTS = (

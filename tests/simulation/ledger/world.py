@@ -180,6 +180,7 @@ class World:
         self.began_s: dict[Charge, float] = {}
         self.admitted_s: dict[Charge, float] = {}
         self.rejected_s: dict[Charge, float] = {}
+        self.link_s = self.sync_s = 0.0  # one-way delay to the leader, and the time of each sync there
         self.excess_tokens = 0  # used by each request beyond its reservation
         self.paid: list[tuple[float, int]] = []  # when the call began, and what it cost
         self.wrong_s: dict[str, float] = {}  # wall-clock offsets
@@ -226,9 +227,8 @@ class World:
         if self.now < node.cut_until:
             return
         late = self.faults and self.rng.random() < 0.02
-        self.at(
-            self.rng.uniform(2, 8) if late else self.rng.uniform(0.001, 0.02), lambda: self._commit(node, take, heard)
-        )
+        delay_s = self.link_s + (self.rng.uniform(2, 8) if late else self.rng.uniform(0.001, 0.02))
+        self.at(delay_s, lambda: self._commit(node, take, heard))
 
     def _commit(self, node: Node, take: Take, heard: object) -> None:
         if self.now < self.leads_from:
@@ -241,7 +241,8 @@ class World:
         self.writes += 1
         result = self.ledger.apply(self.log_ms, take)
         if self.now >= node.cut_until and not (self.faults and self.rng.random() < 0.02):
-            self.at(self.rng.uniform(0.001, 0.02), lambda: heard(result))  # type: ignore[operator]
+            synced_s = self.sync_s and 2 * self.sync_s - self.now % self.sync_s  # after the sync in progress
+            self.at(synced_s + self.link_s + self.rng.uniform(0.001, 0.02), lambda: heard(result))  # type: ignore[operator]
 
     def _lead(self, after_s: float = 0.0) -> None:
         self.leads_from = self.now + after_s
