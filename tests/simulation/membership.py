@@ -248,7 +248,9 @@ class Cluster:
             return
         if isinstance(message, Exchange):
             node.exchanged_bytes += len(msgspec.msgpack.encode(message))
-        self.clock.call_later(self.rng.uniform(0.001, 0.004), lambda: self._asked(node, target, message))
+        links = ((node.address, target.address), (target.address, node.address))
+        slow_s = sum(faults.delay_min for link in links if (faults := self.network.link_faults.get(link)))
+        self.clock.call_later(slow_s + self.rng.uniform(0.001, 0.004), lambda: self._asked(node, target, message))
 
     def _asked(self, node: Node, target: Node, message: Exchange | Ping) -> None:
         if not target.running:

@@ -294,3 +294,18 @@ def test_slow_nodes_on_a_busy_machine_are_not_suspected(seed: int) -> None:
         machine.join(machine.start(make_record(f"late{number}")), nodes[number])
     assert agreed(machine, 30)
     assert "suspect" not in suspected
+
+
+@pytest.mark.parametrize("count", [2, 8])
+def test_a_member_behind_a_slow_link_is_not_suspected_for_long(count: int) -> None:
+    cluster, (slow, *others) = cluster_of(count)
+    for other in others:
+        cluster.network.link_faults[slow.address, other.address] = Faults(delay_min=1.3, delay_max=1.5)
+    states: list[str] = []
+    cluster.watchers.append(lambda _, change: states.append(change.member.state))
+    cluster.run(25)
+    assert "dead" not in states
+    states.clear()
+    cluster.run(30)
+    assert set(states) <= {"alive"}
+    assert time_one_death(cluster, slow).all < 30

@@ -11,6 +11,8 @@ A failed probe whose helpers sent no nack suggests a local fault and lengthens t
 of a suspicion send it to the suspect in a ping (buddy system), which speeds up refutation or confirmation. Dead members
 are periodically pinged with their Dead claim; a live one refutes it, which heals partitions. A leaving node pings a few
 members with its Left claim and uses their acks as confirmation.
+
+A member whose last ack came late is slow rather than dead, so its next probe allows for that round trip.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from meshnode.core.backoff import backoff_delay
 ROOM = DATAGRAM_BYTES - SEAL_BYTES - HEAD_BYTES
 _RELAYS_MAX = 512  # indirect pings in flight; further requests are ignored
 _HINTED_PROBES_MAX = 8  # external failure hints are ignored while this many probes are in flight
-_LATE_MAX = 64  # timed-out probes tracked for late acks
+_LATE_MAX = 64  # timed-out probes tracked for late acks, and members remembered as slow
 
 
 class _Probe(msgspec.Struct):
@@ -87,6 +89,7 @@ class Prober:
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[str, int] = {}  # node id -> sequence number
         self._timed_out: dict[int, int] = {}  # sequence number -> start tick of a timed-out probe
+        self._stretches: dict[str, int] = {}  # node id -> timeout multiplier, if its last ack was late
         self._relays: dict[int, _Relay] = {}
         self._retries: dict[str, tuple[int, int]] = {}  # node id: earliest tick of the next retry, current back-off
         self._retried: dict[int, MemberEntry] = {}
@@ -120,7 +123,7 @@ class Prober:
             return
         sequence = self._ping(target)
         self._probed[node_id] = sequence
-        settings, stretch = self._settings, self._health.multiplier
+        settings, stretch = self._settings, max(self._health.multiplier, self._stretches.get(node_id, 1))
         timers = [self._timers.after(settings.probe_interval_ticks * stretch, self._on_timeout, sequence)]
         if not alone:
             timers.append(self._timers.after(settings.probe_timeout_ticks * stretch, self._probe_indirectly, sequence))
@@ -192,11 +195,11 @@ class Prober:
             self._end(ack.sequence, probe)
             self._health.record_success()
             if not probe.helpers:  # otherwise the ack may have been relayed
-                self._health.record_rtt(ack.source, self._timers.now - probe.began)
+                self._record_rtt(ack.source, self._timers.now - probe.began)
             return
         began = self._timed_out.pop(ack.sequence, None)
         if began is not None:
-            self._health.record_rtt(ack.source, self._timers.now - began)
+            self._record_rtt(ack.source, self._timers.now - began)
             again = self._probed.get(ack.source, 0)
             if again in self._probes and self._probes[again].doubts:
                 self._end(again, self._probes[again])
@@ -241,6 +244,14 @@ class Prober:
         """Build the request that opens a state exchange, containing our table digests."""
         view, me = self._view, self._view.me
         return Exchange(me.alive, me.load, view.table.digests(), revocations_digest=view.revocations_digest())
+
+    def _record_rtt(self, node_id: str, ticks: int) -> None:
+        self._health.record_rtt(node_id, ticks)
+        self._stretches.pop(node_id, None)
+        if ticks > self._settings.probe_timeout_ticks:
+            self._stretches[node_id] = min(self._settings.health_max, 1 + ticks // self._settings.probe_timeout_ticks)
+            if len(self._stretches) > _LATE_MAX:
+                del self._stretches[next(iter(self._stretches))]
 
     def _ping(self, target: MemberEntry) -> int:
         claims = (target.claim,) if target.claim and (self._settings.buddies or target.state == "dead") else ()

@@ -49,7 +49,7 @@ from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 
 _ANSWER_S = 0.6  # timeout of one join request
 _RESEND_S = 0.2
-_ENTER_S = 5.0  # state exchange timeout before trying the next seed
+_ENTER_S = 5.0  # state exchange timeout before trying the next seed; it doubles each time, for slow links
 _BACKOFF_S, _BACKOFF_MAX_S = 0.1, 2.0
 
 _Reply: TypeAlias = JoinResponse | JoinRejection | None
@@ -87,6 +87,7 @@ class SeedJoiner(msgspec.Struct):
     rejecting: set[str] = set()  # the seeds through which retrying cannot help
     _waiting: dict[bytes, asyncio.Future[JoinResponse | JoinRejection]] = {}
     _silent: dict[SocketAddress, Refused] = {}  # cached diagnoses of unresponsive seeds
+    _enter_s: float = _ENTER_S
 
     async def join(self, seeds: Sequence[str], timeout_s: float) -> bool:
         """Join through any seed. Return False if this node should create the mesh instead.
@@ -171,9 +172,11 @@ class SeedJoiner(msgspec.Struct):
         if self.network is not None:
             await self.network.prepare(contact)
         try:
-            async with asyncio.timeout(min(remaining_s, _ENTER_S)):
+            async with asyncio.timeout(min(remaining_s, self._enter_s)):
                 await self.enter(answer)
         except (Unreachable, TimeoutError) as error:
+            if isinstance(error, TimeoutError):
+                self._enter_s *= 2
             if (elsewhere := await self._mismatched_address(seed, answer)) is not None:
                 message = f"the seed responds, but not at its advertised address {elsewhere}"
                 raise Refused(f"{message}; start it with --advertise HOST", final=False) from None
