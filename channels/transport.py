@@ -122,6 +122,10 @@ class Channel(Protocol):
         """Whether part of a large body is still queued, so that a later small message would overtake it."""
         ...
 
+    def transferred_at(self, peer: str) -> float:
+        """When part of a large body to or from the peer last arrived, on the monotonic clock; -inf if never."""
+        ...
+
     def is_linked(self, peer: str) -> bool:
         """Whether a link to the peer is up. This does not prove that the peer is alive."""
         ...

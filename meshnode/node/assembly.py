@@ -96,6 +96,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         secured = open_security(config, self.identity)
         bound = await bind(node_id, config, self.dispatch, secured, self.stack)
         work = TaskService(self.app, config, self.mesh, self.spans)
+        work.transferred_at = bound.channels["inference"].transferred_at
         membership = self._membership(bound, work, secured)
         events = self._events(membership)
         slots, live = LiveSlots(self.mesh, membership), LiveTopics(self.mesh.live, self.directory)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -53,6 +54,7 @@ class TaskService:
         self._load: Callable[[int, int], None] | None = None
         self._offer: Callable[[Iterable[str]], None] | None = None
         self._price: Callable[[Iterable[Use]], None] = lambda _: None
+        self.transferred_at: Callable[[str], float] = lambda _: -math.inf  # see `Channel.transferred_at`
         self._on_version: Callable[[str], None] | None = None
         self._withdrawn = False
         self._version = ""  # the advertised app version
@@ -295,9 +297,10 @@ class TaskService:
             self._price(result.account.uses)
         return replace(result, version=pool.version_of(result.worker))
 
-    def _has_delayed_tasks(self, message: HasDelayedTasks, _: Caller) -> bool:
+    def _has_delayed_tasks(self, message: HasDelayedTasks, caller: Caller) -> bool:
         is_waiting = self._run_workers.pools.is_starting or any(pool.busy > pool.slots for pool in self._pools())
-        return is_waiting or time.monotonic() - task_requests.last_wait_at < message.within_s
+        delayed_at = max(task_requests.last_wait_at, self.transferred_at(caller.peer))
+        return is_waiting or time.monotonic() - delayed_at < message.within_s
 
     def _pools(self) -> list[WorkerPool]:
         return [*([] if self._pool is None else [self._pool]), *self._run_workers.pools.pools]

@@ -56,7 +56,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
 
 
 class HasDelayedTasks(Request[bool], array_like=True, frozen=True):
-    """Asks whether tasks on a node have waited for a slot or a limit in the last `within_s` seconds."""
+    """Asks whether a node's tasks have waited for a slot, a limit or a transfer in the last `within_s` seconds."""
 
     command: ClassVar[str] = "mesh.task.delayed"
     channel: ClassVar[ChannelName] = "coordination"
