@@ -6,7 +6,7 @@ Times run from the kill to the next leader's first commit, with a write every 5 
 to 3 ms, and nodes tick independently. More than one term means a split vote.
 
 `heard`: followers see the links break, as when a process dies. `silent`: they do not, as in a power failure. `stalls`:
-processes pause for up to 0.4 s but none dies, so every election is spurious.
+processes pause for up to 0.4 s but none dies, so every election is spurious. `SLOW` adds delay to every link or sync.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ from meshnode.state.replication.replica import SPREAD_S, TICK_S
 from tests.simulation.network import Clock
 
 SETTINGS = Settings(reserve_ticks=1)
+SLOW = {"600 ms round trip": (0.6, 0.0), "0.8 s syncs": (0.0, 0.8), "both": (0.6, 0.8)}
 
 
 class Cluster:
     """Raft cores that process every tick, on a simulated network."""
 
-    def __init__(self, seed: int, count: int) -> None:
+    def __init__(self, seed: int, count: int, round_trip_s: float = 0.0, sync_s: float = 0.0) -> None:
+        self.delay_s, self.sync_s = round_trip_s / 2, sync_s
         self.rng = random.Random(seed)
         self.clock = Clock()
         names = [f"n{number}" for number in range(count)]
@@ -67,10 +69,11 @@ class Cluster:
         for effect in effects:
             if isinstance(effect, Send) and effect.to in self.cores:
                 core = self.cores[effect.to]
-                self.at(effect.to, self.rng.uniform(0.0001, 0.001), partial(core.step, name, effect.message))
+                delay_s = self.delay_s + self.rng.uniform(0.0001, 0.001)
+                self.at(effect.to, delay_s, partial(core.step, name, effect.message))
             elif isinstance(effect, Persist):  # syncs complete in order
                 done = self.synced_at[name] = max(
-                    self.synced_at[name] + 1e-9, self.clock.now + self.rng.uniform(0.0001, 0.003)
+                    self.synced_at[name] + 1e-9, self.clock.now + self.sync_s + self.rng.uniform(0.0001, 0.003)
                 )
                 self.at(name, done - self.clock.now, partial(self.cores[name].persisted, effect.number))
             elif isinstance(effect, Apply) and self._begins_to_lead(name, effect):
@@ -96,19 +99,23 @@ class Cluster:
         self.clock.call_later(self.rng.expovariate(1.0), self.stall)
 
 
-def without_leader(seed: int, count: int, *, heard: bool) -> tuple[float, int]:
+def without_leader(seed: int, count: int, *, heard: bool, slow: tuple[float, float] = (0.0, 0.0)) -> tuple[float, int]:
     """Seconds to the next leader's first commit, and how many terms that took."""
-    cluster = Cluster(seed, count)
+    cluster = Cluster(seed, count, *slow)
+    if any(slow):  # until the delays of the first election are forgotten
+        cluster.clock.run_until(40.0)
     cluster.write()
-    cluster.clock.run_until(1.5 + cluster.rng.random() / 4)
+    cluster.clock.run_until(cluster.clock.now + 1.5 + cluster.rng.random() / 4)
     leader = cluster.leader()
     assert leader is not None, "somebody leads by then"
     killed_at, term = cluster.clock.now, cluster.cores[leader].term
     del cluster.cores[leader]
     cluster.led.clear()
     for name in cluster.cores if heard else ():
-        cluster.at(name, cluster.rng.uniform(0.0001, 0.005), partial(cluster.cores[name].lost, leader))
-    assert cluster.clock.run_until(killed_at + 30.0, lambda: bool(cluster.led)), "the others elect one"
+        cluster.at(
+            name, cluster.delay_s + cluster.rng.uniform(0.0001, 0.005), partial(cluster.cores[name].lost, leader)
+        )
+    assert cluster.clock.run_until(killed_at + 60.0, lambda: bool(cluster.led)), "the others elect one"
     return cluster.led[0] - killed_at, max(core.term for core in cluster.cores.values()) - term
 
 
@@ -125,13 +132,15 @@ def false_elections(seed: int, count: int, minutes: float) -> int:
 def main(seeds: int) -> None:
     """Print a table."""
     for count in (3, 5):
-        for how in ("heard", "silent"):
-            runs = [without_leader(seed, count, heard=how == "heard") for seed in range(seeds)]
+        for how in ("heard", "silent", *SLOW):
+            slow = SLOW.get(how, (0.0, 0.0))
+            runs = [without_leader(seed, count, heard=how != "silent", slow=slow) for seed in range(seeds)]
             times_ms = sorted(time_s * 1000 for time_s, _ in runs)
             split = sum(terms > 1 for _, terms in runs) / seeds
             middle, late = statistics.median(times_ms), times_ms[int(seeds * 0.95)]
             print(
-                f"{count} voters, {how:<6}  median {middle:.0f} ms, 95 % {late:.0f}, longest {times_ms[-1]:.0f}", end=""
+                f"{count} voters, {how:<17}  median {middle:.0f} ms, 95 % {late:.0f}, longest {times_ms[-1]:.0f}",
+                end="",
             )
             print(f"; more than one term {split:.1%}", flush=True)
         wrong = sum(false_elections(seed, count, 2.0) for seed in range(max(1, seeds // 20)))

@@ -202,7 +202,8 @@ async def main(count: int = 1000, seconds: int = 20) -> None:
 
 if __name__ == "__main__":
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
-    replica.Settings = partial(replica.Settings, election_timeout_ticks=500)  # a stall must not move the leader
+    # A stall on a busy machine must not move the leader.
+    replica.Settings = partial(replica.Settings, election_timeout_ticks=500, disk_timeout_ticks=500)
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(8192, most_files), most_files))
     match sys.argv[1:]:
