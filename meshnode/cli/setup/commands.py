@@ -22,8 +22,9 @@ from meshnode.cli.setup.settings import (
     given_flags,
     node_config,
     with_flags,
+    with_joiner_port,
 )
-from meshnode.core.addresses import BASE_PORT, has_port, is_loopback, join_address, split_address
+from meshnode.core.addresses import has_port, join_address, split_address
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.host.saved_mesh import MESH_WIDE_SETTINGS, SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.core.host.user_directories import unix_user
@@ -112,11 +113,9 @@ def join(
     given["seeds"] = list(dict.fromkeys([seed, *given.get("seeds", ())]))
     if client:
         given["role"] = "client"
-    if is_loopback(split_address(seed)[0]) and split_address(seed)[1] == given.get("port", BASE_PORT):
-        given["outbound_only"] = True  # a tunnel, which the node would otherwise take for its own port
 
     before = load_saved_mesh()
-    saved = with_flags(before or SavedMesh(mesh_directory()), given)
+    saved = with_joiner_port(with_flags(before or SavedMesh(mesh_directory()), given))
     _Launch.checked(saved, service=service, foreground=foreground).check_providers()  # before the token is spent
     saved.create_directory()
     try:
@@ -159,9 +158,10 @@ def down(leave: bool, as_json: bool) -> None:
     elif archive is None:
         print_status(f"the node {'has stopped' if was_running else 'was not running'}; `meshnode up` starts it again")
     else:
-        if remaining:
+        could_vote = saved.settings.get("role") != "client"
+        if could_vote and remaining:
             print_status(f"without this node, {remaining}")
-        elif node is None and saved.settings.get("role") != "client":
+        elif could_vote and node is None:
             print_status("the node was not running, so if it had a vote, run `meshnode raft remove` on another machine")
         print_status(f"this machine has left the mesh; its key and data are in {archive}, which you can delete")
 

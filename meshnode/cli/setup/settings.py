@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ import click
 from click.core import ParameterSource
 
 from meshnode.cli.node.options import SettingsCommand, load
+from meshnode.core.addresses import is_loopback, split_address
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, MESH_WIDE_SETTINGS, SavedMesh
 from meshnode.errors import ConfigError
 
@@ -24,6 +26,7 @@ DEFAULT_APPS = "default"
 _SHOWN = ("name", "providers", "model_urls", "tags", "port", "advertise")
 #: Flags that tie the node to the current directory: an app is imported from it, and a file may have relative paths.
 _NEED_FOLDER = {"app", "file"}
+_PORTS = 6  # gossip, the four channels and HTTP
 
 
 accept_apps_option = click.option(
@@ -72,6 +75,18 @@ def with_flags(saved: SavedMesh, given: Mapping[str, Any], unset: Collection[str
     return replace(changed, settings=settings | shared)
 
 
+def with_joiner_port(saved: SavedMesh) -> SavedMesh:
+    """Move a new joiner off the default ports if another node or a tunnel has them: nobody needs to know its port."""
+    config = node_config(saved)
+    if saved.mesh_id is None and config.sources["port"] == "default":
+        port = next(filter(_is_free, range(config.port, config.port + 1000, 10)), 0)
+        return saved if port == config.port else with_flags(saved, {"port": port})
+    host, port = split_address(config.seeds[0])
+    if is_loopback(host) and port == config.port:  # a tunnel, which the node would take for its own port
+        return with_flags(saved, {"outbound_only": True})
+    return saved
+
+
 def node_config(saved: SavedMesh) -> Config:
     """Enter the node's working directory, and return its configuration. Raises ConfigError.
 
@@ -96,6 +111,15 @@ def node_config(saved: SavedMesh) -> Config:
     wildcard = "::" if any(seed.startswith("[") for seed in config.seeds) else "0.0.0.0"
     defaults = {"bind": wildcard, "discover_models": True}
     return load(file, **settings, **{name: on for name, on in defaults.items() if config.sources[name] == "default"})
+
+
+def _is_free(base_port: int) -> bool:
+    try:
+        for port in range(base_port, base_port + _PORTS):
+            socket.create_server(("", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def _setting_of(flag: str) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import socket
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import click
@@ -10,7 +12,7 @@ import pytest
 
 from meshnode.cli.setup.commands import down, join, up
 from meshnode.cli.setup.node_log import readable
-from meshnode.cli.setup.settings import DEFAULT_APPS, node_config, with_flags
+from meshnode.cli.setup.settings import DEFAULT_APPS, node_config, with_flags, with_joiner_port
 from meshnode.cluster.invitations.token import Token
 from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.errors import MeshError
@@ -33,6 +35,15 @@ def test_the_environment_overrides_the_defaults_of_up(monkeypatch: pytest.Monkey
     monkeypatch.setenv("MESHNODE_GOSSIP_PROFILE", "wan")
     saved = with_flags(SavedMesh(mesh_directory()), {})
     assert (node_config(saved).bind, saved.client_settings()["gossip_profile"]) == ("127.0.0.1", "wan")
+
+
+def test_a_joiner_avoids_the_port_of_its_tunnel() -> None:
+    saved = SavedMesh(mesh_directory(), {"seeds": ["127.0.0.1:7700"]})
+    with ExitStack() as stack:
+        with suppress(OSError):  # something else has it already
+            stack.enter_context(socket.create_server(("127.0.0.1", 7700)))
+        assert node_config(with_joiner_port(saved)).port > 7700
+    assert node_config(with_joiner_port(with_flags(saved, {"port": 7700}))).outbound_only
 
 
 @pytest.mark.parametrize(
