@@ -23,7 +23,7 @@ def job_site(config: Config, mesh: Mesh, secured: MeshSecurity | None, open_gate
 
     def mesh_variables() -> dict[str, str]:
         shared = {
-            "seeds": mesh.me.address,
+            "seeds": ",".join(config.seeds) if mesh.me.outbound_only else mesh.me.address,
             "bind": config.bind,
             "key_file": config.key_file and config.key_file.absolute(),
             "gossip_profile": config.gossip_profile,

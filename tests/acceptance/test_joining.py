@@ -68,14 +68,14 @@ def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine])
     token = server.json("invite")["token"]
     assert "mistyped" in box(f"join {token[:-3]}", code=2)
     assert "The mesh key is saved" in box(f"join {token} {box.flags} --app missing:app", code=1)
-    assert "off: no jobs run here" in box("up --unset app")
+    assert "on: every member" in box("up --unset app --accept-apps --outbound-only --tag nat=yes")
     assert "already used" in laptop(f"join {token}", code=1)
 
     assert "founded a mesh" in laptop(f"up {laptop.flags}")
     token = box.json("invite")["token"]
     assert "down --leave" in laptop(f"join {token} --client", code=1)
     assert (Path(laptop.json("down --leave")["archive"]) / "mesh.key").exists()
-    assert "joined the mesh as a client" in laptop(f"join {token} --client {laptop.flags}")
+    assert "off: no jobs run here" in laptop(f"join {token} --client {laptop.flags}")
     wait_until(lambda: server.alive() == laptop.alive() == ["box", "laptop", "server"], "all three to meet")
 
     revoked = server.json("invite")["id"]
@@ -83,8 +83,12 @@ def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine])
     assert [one["status"] for one in laptop.json("invite --list")] == ["used", "used", "revoked"]
     assert 'action="invitation.use"' in server("logs")
 
+    (project := laptop.home / "project").mkdir()
+    (project / "count.py").write_text("import meshnode\nwith meshnode.connect() as mesh: print(len(mesh.members()))")
+    assert "4\n" in laptop("submit --tag nat=yes --folder project --out results count.py")
+
     laptop.environment["MY_SECRET"] = "made-up-secret"
-    laptop("submit --name waiting --secret MY_SECRET -- sleep 600")
+    laptop("submit --folder project --name waiting --secret MY_SECRET -- sleep 600")
     assert "has secrets under the current key" in laptop("keys rotate", code=1)
     laptop("runs cancel waiting")
     assert "no majority" in laptop("keys rotate --exclude server --exclude box", code=1)
