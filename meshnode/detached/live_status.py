@@ -32,6 +32,7 @@ def on_record_change(mesh: Mesh, run_id: str | None, notify: Callable[[], None])
         if not changes or any(isinstance(one, RunRecord) and run_id in (None, one.run_id) for one in changes):
             notify()
 
+    mesh.state.follow()
     stop = mesh.state.listen(listen)
     try:
         yield

@@ -45,7 +45,7 @@ def _rich_bar(program: str) -> Iterator[Show]:
         TextColumn("{task.fields[score]}", markup=False),
         TimeRemainingColumn(),
     )
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+    with Progress(*columns, console=Console(stderr=True), transient=True, refresh_per_second=25) as bar:
         task = bar.add_task(program, total=None, rate="", score="")
 
         def show(progress: dict[str, Any]) -> None:
