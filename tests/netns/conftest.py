@@ -175,6 +175,7 @@ class Lab:
         seeds: Sequence[str] = (),
         bind: str = "0.0.0.0",
         advertise: str | None = "",
+        options: Sequence[str] = (),
     ) -> None:
         """Start a node on a host, seeded with `hosts` and `seeds`. Use `wait_started` to wait for it.
 
@@ -183,7 +184,7 @@ class Lab:
         ready = self.folder / f"{host}.ready"
         ready.unlink(missing_ok=True)
         arguments = ["start", "--name", host, "--bind", bind, "--port", str(PORT), "--ready-file", str(ready)]
-        arguments += ["--join-timeout", str(PATIENCE_S)]
+        arguments += ["--join-timeout", str(PATIENCE_S), *options]
         if advertise is not None:
             arguments += ["--advertise", advertise or _ADDRESS[host]]
         arguments += [f"--seed={seed}" for seed in (*(f"{ADDRESS[one]}:{PORT}" for one in hosts), *seeds)]

@@ -19,10 +19,8 @@ def test_a_large_example_and_its_result_cross_one_megabit(tmp_path: Path) -> Non
     dataset = tmp_path / "dev.jsonl"
     dataset.write_text(json.dumps({"picture": picture, "answer": str(len(picture))}))
     with in_lab(tmp_path, "lan", ("a", "b")) as lab:
-        lab.environment |= {"MESHNODE_APP": "tests.netns.picture_app:app", "MESHNODE_WORKERS": "0"}
-        lab.start("a")
+        lab.start("a", options=("--app", "tests.netns.picture_app:app", "--workers", "0"))
         lab.wait_started("a")
-        del lab.environment["MESHNODE_APP"]
         for host in lab.names:
             shape = ["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", "1mbit", "burst", "16kb"]
             ip("netns", "exec", lab.namespace(host), *shape, "latency", "400ms")
