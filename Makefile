@@ -77,6 +77,7 @@ SEEDED += tests/meshnode/workers/ecosystems/test_supervisor.py
 SEEDED += tests/simulation/detached/test_ownership.py
 SEEDED += tests/simulation/routing/test_workloads.py
 SEEDED += tests/simulation/routing/test_failover.py
+SEEDED += tests/simulation/scale/test_scale.py
 SEEDS ?= 2000
 
 seeds: $(READY)  ## the simulations over many more seeds, on 2 cores in a few minutes

@@ -22,6 +22,8 @@ ALL: dict[str, tuple[list[str], str]] = {
     "consensus": ([], "writes and reads of the replicated log"),
     "variables": (["1"], "shared variables in Redis vs. plain redis-py"),
     "gossip": ([], "gossip convergence, idle traffic and failure detection"),
+    "scale": (["10", "100"], "bytes and CPU per node in simulated meshes with models, leases and churn"),
+    "scale.real": (["12"], "the simulator vs. real nodes"),
     "idle": (["10"], "resource usage of idle nodes"),
     "evaluation": ([], "evaluation on one node and on several"),
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 import structlog
 
+from channels.rng import chance
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError
@@ -27,7 +27,6 @@ log = structlog.get_logger("meshnode.evaluation")
 POLL_S = 2.0
 SLOW_S = 25.0  # rows per second; faster runs report no wait reason
 SAMPLED_NODES = 16  # nodes per poll; repeated sampling soon finds a congested one
-_rng = random.Random()  # leaves the user's seeded global RNG untouched
 
 
 def account_of_run(run_id: str) -> str:
@@ -119,7 +118,7 @@ async def report_wait_reasons(
 
 async def _waiting(mesh: Mesh) -> str | None:
     living = [member.node_id for member in mesh.members() if member.state == "alive"]
-    sampled = _rng.sample(living, min(SAMPLED_NODES, len(living)))
+    sampled = chance.sample(living, min(SAMPLED_NODES, len(living)))
     if limit := await _top_reason(mesh, sampled, GetQuotaWaiters()):
         return f"waiting for {limit}"
     refusal = await _top_reason(mesh, sampled, GetRetryWaiters())

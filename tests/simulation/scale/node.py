@@ -35,11 +35,10 @@ from meshnode.node.facade import NodeMesh
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.state.replication.service import Replication
+from tests.simulation.scale.loop import METER, Meter
 from tests.simulation.scale.transport import (
-    METER,
     GossipSocket,
     Lan,
-    Meter,
     MeteredRouter,
     MeteredWire,
     OnDemandChannel,

@@ -9,8 +9,6 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
-from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Any
 
 from channels import memory
@@ -20,6 +18,7 @@ from channels.wire import Path, Sent
 from meshnode.cluster.membership.messages import SEAL_BYTES
 from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from tests.simulation.network import Faults, Network
+from tests.simulation.scale.loop import METER, Meter
 
 UDP_BYTES = 28 + SEAL_BYTES - len(PlainEnvelope().seal(b"", None))  # IPv4, UDP and encryption
 SEGMENT_BYTES = 52  # IPv4 and TCP with timestamps
@@ -27,18 +26,6 @@ MSS_BYTES = 1448
 FRAME_BYTES = 35  # ZMTP and CURVE
 LINK_BYTES = 13 * SEGMENT_BYTES + 550  # one end's half of the TCP, ZMTP and CURVE handshakes and of the close
 HEARTBEAT_BYTES = 3 * SEGMENT_BYTES + 2 * (FRAME_BYTES + 6)  # one end's ping, pong and acknowledgement
-
-
-@dataclass
-class Meter:
-    """One node's use of the network and the processor."""
-
-    sent_bytes: Counter[str] = field(default_factory=Counter)  # by channel, or "gossip"
-    cpu_s: float = 0.0
-
-
-#: The meter of the node whose code is running. Tasks and timers inherit it, and each delivery sets it.
-METER: ContextVar[Meter | None] = ContextVar("meter", default=None)
 
 
 class LoopClock:
@@ -123,6 +110,11 @@ class MeteredWire(memory.MemoryWire):
         size = FRAME_BYTES + len(frame) + (0 if body is None else FRAME_BYTES + len(body))
         self.count(size + SEGMENT_BYTES * (2 + size // MSS_BYTES))
         return super().send(path, frame, body)
+
+    def close(self) -> None:
+        for path in sorted(self.paths, key=lambda path: (path.peer, path.outbound)):  # in the same order in every run
+            self.disconnect(path)
+        super().close()
 
     def count(self, size: int) -> None:
         self.meter.sent_bytes[self._channel] += size

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import itertools
 import logging
 import math
 import random
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 from unittest.mock import patch
@@ -26,18 +27,22 @@ from channels.rng import chance
 from consensus.machines.ledger import Rules
 from meshnode.cluster.membership.member_table import MemberEntry
 from meshnode.evaluation.coordinator import Evaluation, Settings
+from meshnode.evaluation.results import Row
 from meshnode.mesh import MemberChange
 from meshnode.models.limits import service as limit_service
+from meshnode.node.member_directory import MemberWatch
 from meshnode.state.replication import replica
 from tests.simulation.raft.invariants import check
-from tests.simulation.replication.loop import VirtualLoop, run
+from tests.simulation.replication.loop import run
+from tests.simulation.scale.loop import MeteredLoop
 from tests.simulation.scale.node import ACCOUNT, MESH_ID, PROGRAM, SLOTS, TASK_S, VOTERS, Node
-from tests.simulation.scale.transport import METER, Lan
+from tests.simulation.scale.transport import Lan
 
 T = TypeVar("T")
 
 EPOCH_S = 1_800_000_000.0
 SETTLE_S = 45.0  # state exchanges back off, and the links of the start close
+RAMP_UP_S = 2.0  # of an evaluation, before its throughput is measured
 HEALING_S = 120.0
 CHURN = 0.01  # this fraction of the nodes crashes, as many leave, and as many join; at least one each
 
@@ -58,7 +63,7 @@ class Usage:
     leader_cores: float = 0.0
     coordinator_bytes_s: float = 0.0
     coordinator_cores: float = 0.0
-    bytes_s_by_channel: dict[str, float] | None = None
+    bytes_s_by_channel: dict[str, float] = field(default_factory=dict)
 
 
 @dataclass
@@ -162,7 +167,7 @@ class World:
         usage.bytes_s = total.total() / seconds / len(nodes)
         usage.bytes_s_by_channel = {name: size / seconds / len(nodes) for name, size in sorted(total.items())}
 
-    async def idle(self, seconds: float) -> Usage:
+    async def measure(self, seconds: float) -> Usage:
         async with self.metered() as usage:
             await asyncio.sleep(seconds)
         return usage
@@ -179,9 +184,9 @@ class World:
         await node.do(partial(node.withdraw, model))
         return await self.until(lambda: unaware() <= len(others) // 100, "a withdrawal", every_s=0.05)
 
-    async def evaluate(self, seconds: float) -> tuple[int, int]:
-        """Evaluate as many rows as all slots can in that time. Return their number, and that of the retries."""
-        count, counted = round(len(self.nodes) * SLOTS * seconds / TASK_S), []
+    async def evaluate(self, seconds: float, counted: list[Row]) -> int:
+        """Evaluate as many rows as all slots can in that time, appending them to a list. Return the retry count."""
+        count = round(len(self.nodes) * SLOTS * seconds / TASK_S)
         examples = [{"question": f"Is {index} a number?", "answer": "yes"} for index in range(count)]
         settings = Settings(metric="exact_match", distributed=True, keep_results=False, seed=self.rng.getrandbits(32))
         results = []
@@ -194,7 +199,7 @@ class World:
         await self.coordinator.do(coordinate)
         check(sorted(row.index for row in counted) == list(range(count)), "each row is counted once")
         check(all(row.score == 1 for row in counted), "no row failed:", *{row.error for row in counted})
-        return count, results[0].retries
+        return results[0].retries
 
     async def churn(self, seconds: float) -> None:
         """Crash, stop and start nodes at random times within a period. The coordinator is spared."""
@@ -237,39 +242,33 @@ class World:
 
 
 @contextlib.contextmanager
-def _virtual(loop: VirtualLoop, seed: int) -> Iterator[None]:
-    """Put all clocks on the loop's, seed the shared RNG, and charge each callback's processor time to its node."""
-    run_handle, cpu_s = asyncio.Handle._run, time.thread_time
-
-    def run_metered(handle: asyncio.Handle) -> None:
-        began = cpu_s()
-        run_handle(handle)
-        if handle._context is not None and (meter := handle._context.get(METER)) is not None:
-            meter.cpu_s += cpu_s() - began
-
-    state, logs = chance.getstate(), structlog.get_config()
+def _virtual(loop: MeteredLoop, seed: int) -> Iterator[None]:
+    """Put all clocks on the loop's, and seed the shared RNG."""
+    state, logs, numbers = chance.getstate(), structlog.get_config(), itertools.count()
     chance.seed(seed)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    gc.disable()  # a full collection would visit the tables of all nodes, and be charged to one
+    thresholds = gc.get_threshold()
+    gc.set_threshold(thresholds[0], thresholds[1], 1 << 30)  # a full collection would visit the tables of all nodes
     with (
         patch.multiple(
             time, monotonic=loop.time, time=lambda: EPOCH_S + loop.time(), time_ns=lambda: int(time.time() * 1e9)
         ),
+        # Watches are notified in the order of a set, which must not depend on their addresses.
+        patch.object(MemberWatch, "__hash__", lambda watch: vars(watch).setdefault("hash", next(numbers))),
         patch.object(replica, "_clock", loop.time),
         patch.object(limit_service, "clock", loop.time),
-        patch.object(asyncio.Handle, "_run", run_metered),
     ):
         try:
             yield
         finally:
-            gc.enable()
+            gc.set_threshold(*thresholds)
             structlog.configure(**logs)
             chance.setstate(state)
 
 
 def in_world(size: int, seed: int, scenario: Callable[[World], Awaitable[T]], *, loss: float = 0.0) -> T:
     """Run a scenario on a mesh that has just started."""
-    loop, results = VirtualLoop(), []
+    loop, results = MeteredLoop(), []
 
     async def main() -> None:
         world = World(seed, loss)
@@ -282,18 +281,33 @@ def in_world(size: int, seed: int, scenario: Callable[[World], Awaitable[T]], *,
     return results[0]
 
 
-def simulate(size: int, seed: int, *, idle_s: float = 30.0, busy_s: float = 10.0, loss: float = 0.0) -> Report:
-    """Run the whole scenario."""
+def simulate(
+    size: int,
+    seed: int,
+    *,
+    idle_s: float = 30.0,
+    busy_s: float = 10.0,
+    loss: float = 0.0,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Report:
+    """Run the whole scenario. `progress` receives a line after each phase."""
 
     async def scenario(world: World) -> Report:
+        progress(f"{size} nodes have started")
         await asyncio.sleep(SETTLE_S)
-        idle = await world.idle(idle_s)
+        idle = await world.measure(idle_s)
+        progress(f"idle: {idle}")
         withdrawal_s = await world.withdraw()
-        churn, began = asyncio.create_task(world.churn(busy_s)), world.time()
-        async with world.metered() as busy:
-            rows, retries = await world.evaluate(busy_s)
-        rows_s = rows / (world.time() - began)
-        await churn
+        progress(f"a withdrawal is known after {withdrawal_s:.2f} s")
+        rows: list[Row] = []
+        work = asyncio.gather(world.evaluate(busy_s, rows), world.churn(busy_s))
+        await asyncio.sleep(RAMP_UP_S)
+        done = len(rows)
+        busy = await world.measure(busy_s - RAMP_UP_S)
+        rows_s = (len(rows) - done) / (busy_s - RAMP_UP_S)
+        progress(f"{rows_s:,.0f} rows/s; {busy}")
+        retries, _ = await work
+        progress(f"{len(rows):,} rows are done")
         return Report(idle, withdrawal_s, busy, rows_s, retries, await world.heal())
 
     return in_world(size, seed, scenario, loss=loss)
