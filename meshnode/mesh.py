@@ -37,7 +37,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
     accepts_apps: whether it runs code that members send; None for a release without jobs.
     default_cache: it holds a shard of the response cache without having been given a size.
-    races: its release can take over an optimisation that races its candidates.
+    races: its release can take over an optimization that races its candidates.
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
     applies_state_model: its release knows the key "mesh_model" of a program's state.
     offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.

@@ -1,4 +1,4 @@
-"""Detached runs: evaluations and optimisations that belong to the mesh rather than to a client or a node.
+"""Detached runs: evaluations and optimizations that belong to the mesh rather than to a client or a node.
 
     api           submission and handles          submission    validation and upload
     ownership     claims, failover and repair     copy_writer   fenced writes to both copies

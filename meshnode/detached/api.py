@@ -37,7 +37,7 @@ from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.optimization.history import KIND as OPTIMISATION
 from meshnode.optimization.options import DetachedOptimizeOptions
-from meshnode.optimization.results import BestState, OptimisationResult, best_state
+from meshnode.optimization.results import BestState, OptimizationResult, best_state
 from meshnode.optimization.search_space import Trial
 from meshnode.runs.store.copies import Delta, Section
 from meshnode.runs.store.runs import LAST, Finished
@@ -75,13 +75,13 @@ class DetachedRuns:
         return await self.submitted(await self.submitter.evaluate(program, examples, options), EVALUATION)
 
     async def optimize(self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]) -> RunHandle:
-        """Submit an optimisation, as `evaluate` does."""
+        """Submit an optimization, as `evaluate` does."""
         return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMISATION)
 
     async def ship(
         self, shipment: Shipment, kind: str, program: str, examples: Examples, options: Mapping[str, Any]
     ) -> RunHandle:
-        """Submit an evaluation or an optimisation that brings its own code; see `scan_shipment`."""
+        """Submit an evaluation or an optimization that brings its own code; see `scan_shipment`."""
         submitter = self.submitter.shipping(shipment, program)
         submit = submitter.evaluate if kind == EVALUATION else submitter.optimize
         with self._uploads.offering(shipment):
@@ -176,7 +176,7 @@ class RunHandle:
 
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
-    ) -> EvaluationResult | OptimisationResult:
+    ) -> EvaluationResult | OptimizationResult:
         """Wait for the run to end, and return the same result as `Node.evaluate` or `Node.optimize`.
 
         Raises MeshTimeout, BudgetUsedUp, or MeshError if the run is paused, was cancelled or failed.
@@ -186,12 +186,12 @@ class RunHandle:
             raise await self._not_done_error(record)
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
         if record.spec.kind == OPTIMISATION:
-            return from_json(stored, OptimisationResult)
+            return from_json(stored, OptimizationResult)
         result: EvaluationResult = from_json(stored, EvaluationResult)
         return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
 
     async def best(self) -> BestState | None:
-        """Return the best state that an optimisation has stored so far, even if it is paused or cancelled.
+        """Return the best state that an optimization has stored so far, even if it is paused or cancelled.
 
         Returns None if its base has not been scored. Raises InvalidInput for another kind of run, or Unreachable.
         """
@@ -202,7 +202,7 @@ class RunHandle:
         return best_state(msgspec.json.decode(checkpoints[0].state, type=list[Trial])) if checkpoints else None
 
     async def rows(self, *, trial: int | None = None) -> AsyncIterator[Row]:
-        """Yield the rows stored so far, in input order. trial: an optimisation's trial; by default the best one."""
+        """Yield the rows stored so far, in input order. trial: an optimization's trial; by default the best one."""
         async for finished in self.stored_rows(trial=trial):
             yield to_row(finished)
 

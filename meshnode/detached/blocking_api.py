@@ -30,7 +30,7 @@ class BlockingDetachedRuns:
     def optimize(
         self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]
     ) -> BlockingRunHandle:
-        """Submit an optimisation, and return once it is durable."""
+        """Submit an optimization, and return once it is durable."""
         return BlockingRunHandle(self._run, self._run(self._runs.optimize(program, examples, **options)))
 
     def get(self, run: str) -> BlockingRunHandle:
@@ -64,7 +64,7 @@ class BlockingRunHandle:
         return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
 
     def best(self) -> BestState | None:
-        """Return the best state that an optimisation has stored so far, even if it is paused or cancelled."""
+        """Return the best state that an optimization has stored so far, even if it is paused or cancelled."""
         return self._run(self._handle.best())
 
     def cancel(self) -> None:

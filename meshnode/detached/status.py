@@ -21,7 +21,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     reason: why it is waiting, paused or failed. waiting_since: the Unix time since which it has waited without
     finishing a row. is_stopping: it starts no more work, but some is still in flight.
-    owner, copies: node names. done, total: examples, or the trials of an optimisation. score: of the rows so far, or
+    owner, copies: node names. done, total: examples, or the trials of an optimization. score: of the rows so far, or
     of the best trial. failed, failures: failed rows, in total (None if unknown) and by cause.
     spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
     progress: the executor's own report; None unless it is running.

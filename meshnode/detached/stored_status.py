@@ -75,7 +75,7 @@ class WaitClock:
     def update(self, now: float, progress: LiveProgress) -> float | None:
         """Return the start of the current wait, or None if the run is not waiting."""
         details = progress.details or {}
-        evaluated = details.get("evaluated", 0)  # an optimisation's rows
+        evaluated = details.get("evaluated", 0)  # an optimization's rows
         if progress.done > self._done or evaluated > self._evaluated or now - self._reason_at > GAP_S:
             self._since = None
         self._done, self._evaluated = max(self._done, progress.done), evaluated

@@ -35,8 +35,8 @@ from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error,
 from meshnode.mesh import Mesh
 from meshnode.optimization.base_state import default_base
 from meshnode.optimization.options import DetachedOptimizeOptions
-from meshnode.optimization.request import MAX_TRIALS, optimisation_request
-from meshnode.optimization.request import prepare as prepare_optimisation
+from meshnode.optimization.request import MAX_TRIALS, optimization_request
+from meshnode.optimization.request import prepare as prepare_optimization
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.state_precheck import BuildOnly
 from meshnode.programs.tasks.run_code import CODE
@@ -81,9 +81,9 @@ class Submitter:
         return await self._submit(prepared, settings, request.budget_usd, stored, examples)
 
     async def optimize(self, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
-        """Submit an optimisation, as `evaluate` does."""
+        """Submit an optimization, as `evaluate` does."""
         options, settings = _split_options(DetachedOptimizeOptions, given, budget_means="max_trials")
-        request = optimisation_request(program, options)
+        request = optimization_request(program, options)
         version = self._search_version(options)
         # The base is stored, because the promotion may be rolled back before a failover.
         base = await default_base(self._mesh, program, None, None) if request.base is None else request.base
@@ -96,10 +96,10 @@ class Submitter:
         stored = _encode(options)
         await self._check_program(program, request.metric, to_json(base) if base else None, request.tags)
         # The request and the examples are validated and hashed in the form that the owner will read.
-        as_stored = replace(optimisation_request(program, inputs.decode_options(stored)), name=request.name)
+        as_stored = replace(optimization_request(program, inputs.decode_options(stored)), name=request.name)
         examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
         pins = Pins(self._mesh, self._engine.variables)
-        search = await prepare_optimisation(self._mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)
+        search = await prepare_optimization(self._mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)
         return await self._submit(search.run, settings, request.budget_usd, stored, examples)
 
     def _search_version(self, options: Mapping[str, Any]) -> int:

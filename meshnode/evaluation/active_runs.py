@@ -1,4 +1,4 @@
-"""Tracks a node's running and recently finished evaluations and optimisations, and publishes their progress."""
+"""Tracks a node's running and recently finished evaluations and optimizations, and publishes their progress."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ async def wait_for_end(live: LiveValues, run_id: str, timeout_s: float) -> bool:
 def summarize_run(described: dict[str, Any]) -> dict[str, Any]:
     """Return a run's description without the fields that grow with the mesh or the run."""
     fields = {name: value for name, value in described.items() if name not in _UNBOUNDED_FIELDS}
-    total = described.get("total", described.get("budget"))  # an optimisation counts trials
+    total = described.get("total", described.get("budget"))  # an optimization counts trials
     return {"kind": EVALUATION, **fields, "total": total, "node_count": len(described.get("nodes", ()))}
 
 

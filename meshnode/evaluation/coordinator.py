@@ -81,7 +81,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     window: how many examples may be unfinished; more if the mesh has many slots.
     seed: seeds the scheduler's random choices.
     pace: awaited before each send, retries included. lane: see `RunTask`.
-    good_examples: shared by the trials of an optimisation, where a trial in which nothing succeeds just scores 0.
+    good_examples: shared by the trials of an optimization, where a trial in which nothing succeeds just scores 0.
     traced: rows keep their account, whose steps have the metric's feedback. Needs a journal.
     """
 

@@ -49,7 +49,7 @@ class Journal(Protocol):
 
 
 class RunJournal:
-    """The `Journal` of an open run. trial: of an optimisation; None if the evaluation's result is the run's."""
+    """The `Journal` of an open run. trial: of an optimization; None if the evaluation's result is the run's."""
 
     def __init__(self, run: OpenRun, trial: int | None = None) -> None:
         self.run_id = run.run_id

@@ -69,7 +69,7 @@ _DISTRIBUTED = Rule(
 
 
 class RunOptions(TypedDict, total=False):
-    """The options of every evaluation and optimisation, attached or detached. All are JSON values.
+    """The options of every evaluation and optimization, attached or detached. All are JSON values.
 
     distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires a
         peer. False runs locally only.

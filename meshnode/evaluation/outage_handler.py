@@ -34,7 +34,7 @@ class GoodExample(NamedTuple):
 
 
 class GoodExamples(deque[GoodExample]):
-    """The examples that probes repeat. The trials of an optimisation share them."""
+    """The examples that probes repeat. The trials of an optimization share them."""
 
     def __init__(self) -> None:
         super().__init__(maxlen=PROBES)

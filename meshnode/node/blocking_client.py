@@ -37,7 +37,7 @@ from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
-from meshnode.runs import KeptRun
+from meshnode.runs import StoredRun
 from meshnode.runs.store.remote import RemoteRuns
 from meshnode.runs.store.runs import LAST, Run
 from meshnode.server.gateway.loopback_server import loopback_gateway
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from meshnode.integrations.dspy.session import DspySession
     from meshnode.integrations.dspy.wide_gepa import MeshGEPA
     from meshnode.models.request_types import Answer, Call
-    from meshnode.optimization.results import OptimisationResult
+    from meshnode.optimization.results import OptimizationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
     from meshnode.server.http_server import HttpServer
@@ -218,11 +218,11 @@ class BlockingMesh:
         listed = self._run(MeshRuns(self._node, "local").newest({"limit": str(limit), "whole": "1"}))
         return msgspec.convert(listed, list[Run])
 
-    def load_run(self, run: str = LAST) -> KeptRun:
+    def load_run(self, run: str = LAST) -> StoredRun:
         """Open a run that any node stores, while this connection is open. Raises InvalidInput if it is unknown."""
         runs = MeshRuns(self._node, "local")
         store = RemoteRuns(lambda params: self._run(runs.query("records", params)))
-        return KeptRun(store, store.load_run(run))
+        return StoredRun(store, store.load_run(run))
 
     def lm(self, name: str, **options: Any) -> Any:
         """Return a `dspy.LM` for a model of the mesh; `options` are passed to it.
@@ -318,7 +318,7 @@ class BlockingMesh:
                 raise
             raise AppError("DSPy is not installed here; pip install 'meshnode[dspy]'") from None
 
-    def optimize(self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]) -> OptimisationResult:
+    def optimize(self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]) -> OptimizationResult:
         """Look for the best state of a program and wait for the result; see `Node.optimize`."""
         self._warn_of_version(program)
         self._warn_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)")

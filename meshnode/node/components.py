@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.models.cache.service import LmCache
 
-log = structlog.get_logger("meshnode.parts")
+log = structlog.get_logger("meshnode.components")
 
 _REGISTERED_S = 2.0  # how long a start waits for the variables that the app declares
 

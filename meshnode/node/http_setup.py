@@ -11,7 +11,7 @@ from meshnode.core.text.redaction import register_secret
 from meshnode.errors import Closed
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.addresses import host_of
-from meshnode.node.controllers.routes import AdviceRoutes
+from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.gateway.api_key import SharedKey, new_key
 from meshnode.server.gateway.app import ModelGateway
@@ -53,7 +53,7 @@ class NodeHttp:
             hosts=[host_of(node.config), *node.config.http_hosts],
             gateway=_gateway(node, models, keys),
             origins=node.config.model_origins,
-            extra_routes=AdviceRoutes(node).routes(),
+            extra_routes=ADVICE_ROUTES,
         )
         servers = [HttpServer(app, listener, None if self.tls is None else self.tls.context)]
         if self._worker_listener is not None:
@@ -69,7 +69,7 @@ def _gateway(node: ServedNode, models: ResponseOwners, keys: GatewayKeys) -> Mod
     return ModelGateway(
         models,
         keys,
-        is_open=lambda: node.standing != "joining",
+        is_open=lambda: node.phase != "joining",
         admits=lambda origin: node.models.admits(origin),
         catalog=node.models.catalog,
     )
@@ -77,7 +77,7 @@ def _gateway(node: ServedNode, models: ResponseOwners, keys: GatewayKeys) -> Mod
 
 def _personal_keys(node: ServedNode) -> ApiKeys:
     """Return the replicated keys. Raises a retryable error if they are unknown, since a 401 would be final."""
-    if node.standing == "joining":
+    if node.phase == "joining":
         raise Closed("this node is joining its mesh; retry shortly", retry_after_s=1.0)
     state = node.mesh.state
     if not state.freshness.is_known:

@@ -50,10 +50,10 @@ from meshnode.node.job_client import job_code
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.run_defaults import task_timeout, with_defaults
 from meshnode.optimization.history import KIND as OPTIMIZATION
-from meshnode.optimization.optimizer import run_optimisation
+from meshnode.optimization.optimizer import run_optimization
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import Programs
-from meshnode.optimization.request import optimisation_request
+from meshnode.optimization.request import optimization_request
 from meshnode.programs.app import check_app
 from meshnode.programs.tasks.run_code import RunCode, stored_code
 from meshnode.programs.tasks.tool_calls import call_tool
@@ -495,7 +495,7 @@ class Node:
         Raises InvalidInput (nothing to vary, unknown strategy), MeshError if every example fails because of a missing
         key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
         """
-        request = optimisation_request(program, await self._completed(program, options))
+        request = optimization_request(program, await self._completed(program, options))
         with (
             self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note,
             self._run_scope("optimize", program),
@@ -503,7 +503,7 @@ class Node:
             request = replace(request, on_progress=note)
             mesh = await self._mesh_for_run(program)
             pins = Pins(self.mesh, self.variables)
-            return await run_optimisation(mesh, program, examples, request, pins, self.models.ask)
+            return await run_optimization(mesh, program, examples, request, pins, self.models.ask)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""

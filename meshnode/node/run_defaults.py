@@ -1,4 +1,4 @@
-"""Completes the options of an evaluation or optimisation with a node's defaults."""
+"""Completes the options of an evaluation or optimization with a node's defaults."""
 
 from __future__ import annotations
 

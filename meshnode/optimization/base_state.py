@@ -1,4 +1,4 @@
-"""The state that an optimisation starts from when none is given, and the search version of a resumed one."""
+"""The state that an optimization starts from when none is given, and the search version of a resumed one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs an optimisation's evaluations concurrently."""
+"""Runs an optimization's evaluations concurrently."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Estimates the calls and dollars of an optimisation from the lengths of its texts. Runs no program and no model."""
+"""Estimates the calls and dollars of an optimization from the lengths of its texts. Runs no program and no model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.prices import price_of
 from meshnode.models.routing.advertisements import Offer
 from meshnode.optimization import cost_rules, mutation
-from meshnode.optimization.request import OptimisationRequest, PreparedSearch, prepare
+from meshnode.optimization.request import OptimizationRequest, PreparedSearch, prepare
 from meshnode.optimization.search_space import State
 from meshnode.optimization.state_precheck import predictors_of
 from meshnode.optimization.strategies import Overhead
@@ -55,10 +55,10 @@ class _Request(NamedTuple):
     completion_tokens: float
 
 
-async def estimate_optimisation(
-    mesh: Mesh, program: str, examples: Examples, request: OptimisationRequest, pins: Pins | None
+async def estimate_optimization(
+    mesh: Mesh, program: str, examples: Examples, request: OptimizationRequest, pins: Pins | None
 ) -> OptimizationEstimate:
-    """Prepare an optimisation with all its checks, and estimate it instead of starting it. Raises as `prepare` does."""
+    """Prepare an optimization with all its checks, and estimate it instead of starting it. Raises as `prepare` does."""
     search = await prepare(mesh, program, examples, request, pins)
     predictors, offers = await predictors_of(mesh, program, request.tags), await offered_models(mesh)
     return await asyncio.to_thread(_estimate, search, request, predictors, offers)  # may load the price list
@@ -66,7 +66,7 @@ async def estimate_optimisation(
 
 def _estimate(
     search: PreparedSearch,
-    request: OptimisationRequest,
+    request: OptimizationRequest,
     predictors: Sequence[Predictor] | None,
     offers: Mapping[str, Offer],
 ) -> OptimizationEstimate:

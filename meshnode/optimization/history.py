@@ -1,4 +1,4 @@
-"""Persists an optimisation run for display and resumption.
+"""Persists an optimization run for display and resumption.
 
     settings      the run's options, which must match on resume
     finished      each finished example, by trial

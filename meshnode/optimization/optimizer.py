@@ -38,7 +38,7 @@ from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.reflective.side_runs import SideRuns
 from meshnode.optimization.reflective.strategy import Gepa
-from meshnode.optimization.request import OptimisationRequest, PreparedSearch, optimisation_request, prepare
+from meshnode.optimization.request import OptimizationRequest, PreparedSearch, optimization_request, prepare
 from meshnode.optimization.reserve import Reserve, detached_budget
 from meshnode.optimization.results import (
     HeldOut,
@@ -63,14 +63,14 @@ async def optimize(
     mesh: Mesh, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
 ) -> OptimizationResult:
     """Optimise a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
-    return await run_optimisation(mesh, program, examples, optimisation_request(program, options), None)
+    return await run_optimization(mesh, program, examples, optimization_request(program, options), None)
 
 
-async def run_optimisation(
+async def run_optimization(
     mesh: Mesh,
     program: str,
     examples: Examples,
-    request: OptimisationRequest,
+    request: OptimizationRequest,
     pins: Pins | None,
     models: Backend | None = None,
 ) -> OptimizationResult:
@@ -90,14 +90,14 @@ async def run_optimisation(
 
 
 class Optimizer:
-    """A single-use optimisation. `done` holds the finished trials by number."""
+    """A single-use optimization. `done` holds the finished trials by number."""
 
     def __init__(
         self,
         mesh: Mesh,
         program: str,
         search: PreparedSearch,
-        request: OptimisationRequest,
+        request: OptimizationRequest,
         run: OpenRun | None,
         history: History | None,
         pinned: Mapping[str, Any] | None,

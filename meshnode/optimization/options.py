@@ -1,4 +1,4 @@
-"""Declares the options of optimisations, as `meshnode.evaluation.options` does for evaluations."""
+"""Declares the options of optimizations, as `meshnode.evaluation.options` does for evaluations."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Any
@@ -18,8 +18,8 @@ from meshnode.evaluation.options import (
 from meshnode.optimization.results import OptimizationProgress
 
 
-class OptimisationOptions(RunOptions, total=False):
-    """The options of every optimisation. Once `budget_usd` is reached, the best state so far is the result.
+class OptimizationOptions(RunOptions, total=False):
+    """The options of every optimization. Once `budget_usd` is reached, the best state so far is the result.
 
     strategy: the name of a search strategy. options: passed to it.
     reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
@@ -63,7 +63,7 @@ class OptimisationOptions(RunOptions, total=False):
     checkpoint_every: Annotated[int, INTEGER]
 
 
-class OptimizeOptions(OptimisationOptions, AttachedOptions, total=False):
+class OptimizeOptions(OptimizationOptions, AttachedOptions, total=False):
     """The options of `optimize`.
 
     metric: the name of a metric, or a callable that this process computes.
@@ -75,7 +75,7 @@ class OptimizeOptions(OptimisationOptions, AttachedOptions, total=False):
     on_run: Annotated[Callable[[str], None] | None, FUNCTION]
 
 
-class DetachedOptimizeOptions(OptimisationOptions, DetachedOptions, total=False):
+class DetachedOptimizeOptions(OptimizationOptions, DetachedOptions, total=False):
     """The options of `detached.optimize`. metric: the name of a metric."""
 
     metric: str

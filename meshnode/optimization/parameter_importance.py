@@ -1,4 +1,4 @@
-"""Estimates each parameter's effect on the scores of an optimisation.
+"""Estimates each parameter's effect on the scores of an optimization.
 
 Importance is the fraction of score variance explained by the parameter (eta squared; Cohen, 1973). Numbers with many
 values are binned into quintiles. It shows correlation only and is weak with few trials. A parameter that differs in

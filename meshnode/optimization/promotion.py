@@ -28,7 +28,7 @@ from meshnode.evaluation.single_call import ProgramResponse, call_program
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import Selection
-from meshnode.optimization.results import OptimisationResult
+from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.state_precheck import require_loadable
 from meshnode.programs.app import App
 from meshnode.programs.state_validation import split_model
@@ -176,8 +176,8 @@ class BlockingPrograms:
 
 
 def _state_of(given: Any) -> dict[str, Any]:
-    """Return a state as a dict, extracting it if given an optimisation or demo selection result, or its JSON."""
-    if isinstance(given, OptimisationResult):
+    """Return a state as a dict, extracting it if given an optimization or demo selection result, or its JSON."""
+    if isinstance(given, OptimizationResult):
         return given.state
     if isinstance(given, Selection):
         return {"demos": given.demos}

@@ -1,4 +1,4 @@
-"""The validated request for an optimisation, and the `prepare` step that attached and detached ones share."""
+"""The validated request for an optimization, and the `prepare` step that attached and detached ones share."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ log = structlog.get_logger("meshnode.optimization")
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
 
 
-class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
+class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     """The values of `OptimizeOptions`, with their defaults."""
 
     strategy: str = "random"
@@ -72,7 +72,7 @@ class OptimisationRequest(RunRequest, frozen=True, kw_only=True):
 
 
 class PreparedSearch(NamedTuple):
-    """An optimisation that is ready to start. max_trials: fewer than requested if the space is that small."""
+    """An optimization that is ready to start. max_trials: fewer than requested if the space is that small."""
 
     run: PreparedRun
     space: Space
@@ -81,7 +81,7 @@ class PreparedSearch(NamedTuple):
     max_trials: int
 
 
-def optimisation_request(program: str, options: Mapping[str, Any]) -> OptimisationRequest:
+def optimization_request(program: str, options: Mapping[str, Any]) -> OptimizationRequest:
     """Validate the arguments of `optimize`. Raises InvalidInput."""
     check_program_and_metric(program, options.get("metric", "exact"))
     fields = normalized(validated("optimize", OptimizeOptions, options, budget_means="max_trials"))
@@ -95,7 +95,7 @@ def optimisation_request(program: str, options: Mapping[str, Any]) -> Optimisati
         if fields.get("strategy") != "gepa":
             raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
         fields["options"] = {**fields.get("options", {}), "reflection_model": reflection_model}
-    request = OptimisationRequest(**fields)
+    request = OptimizationRequest(**fields)
     if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
     if not 0 <= request.test_share < 0.5:
@@ -111,7 +111,7 @@ async def prepare(
     mesh: Mesh,
     program: str,
     examples: Examples,
-    request: OptimisationRequest,
+    request: OptimizationRequest,
     pins: Pins | None,
     version: int = SEARCH_VERSION,
     *,
@@ -166,7 +166,7 @@ async def prepare(
     )
     if not space.axes and not reflects:
         raise InvalidInput(
-            "nothing to optimise: allow demos (max_demos), or give instructions, variables or models to try"
+            "nothing to optimize: allow demos (max_demos), or give instructions, variables or models to try"
         )
     strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
     is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)
@@ -197,7 +197,7 @@ async def prepare(
 
 
 async def _divide(
-    examples: list[Example], train: Examples | None, needs_train: bool, request: OptimisationRequest, version: int
+    examples: list[Example], train: Examples | None, needs_train: bool, request: OptimizationRequest, version: int
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Return the scoring set, the demo source and the test set."""
     is_halved = train is None and needs_train
@@ -223,7 +223,7 @@ async def _divide(
     return scored, training, test
 
 
-def _without_repeats(strategy: Strategy, space: Space, request: OptimisationRequest) -> Strategy:
+def _without_repeats(strategy: Strategy, space: Space, request: OptimizationRequest) -> Strategy:
     rng = random.Random(f"finite {request.seed}")
     if isinstance(strategy, Beam | Genetic):
         return WithoutRepeats(space, rng, strategy)
@@ -242,7 +242,7 @@ def _as_json(base: State) -> dict[str, Any]:
     return dict(base)
 
 
-async def _takes_state(mesh: Mesh, program: str, request: OptimisationRequest) -> bool:
+async def _takes_state(mesh: Mesh, program: str, request: OptimizationRequest) -> bool:
     return await takes_state(
         mesh, program, distributed=request.distributed, tags=request.tags, timeout_s=request.task_timeout_s
     )
@@ -260,7 +260,7 @@ def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mappi
     )
 
 
-def _resume_settings(request: OptimisationRequest, space: Space) -> dict[str, Any]:
+def _resume_settings(request: OptimizationRequest, space: Space) -> dict[str, Any]:
     """Return the settings that must match when the run is resumed."""
     metric = request.metric
     return {

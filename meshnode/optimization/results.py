@@ -1,4 +1,4 @@
-"""The result and progress types of an optimisation."""
+"""The result and progress types of an optimization."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ class OptimizationProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BestState(msgspec.Struct, frozen=True, kw_only=True):
-    """The best state among the finished trials of an optimisation. best: its trial. trials: how many have finished."""
+    """The best state among the finished trials of an optimization. best: its trial. trials: how many have finished."""
 
     state: dict[str, Any]
     score: float

@@ -1,4 +1,4 @@
-"""The search space of an optimisation, and its candidates and trials."""
+"""The search space of an optimization, and its candidates and trials."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Creates the evaluations of an optimisation, turns their rows into trials, and adds up what they have in common."""
+"""Creates the evaluations of an optimization, turns their rows into trials, and adds up what they have in common."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from meshnode.evaluation.results import Row, Spent, percent, plain
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
-from meshnode.optimization.request import OptimisationRequest
+from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
 from meshnode.optimization.search_space import Candidate, State, Trial
 from meshnode.programs.state_validation import MODEL, split_model
@@ -67,7 +67,7 @@ class TrialRunner:
         self,
         mesh: Mesh,
         program: str,
-        request: OptimisationRequest,
+        request: OptimizationRequest,
         run: OpenRun | None,
         run_id: str,
         pinned: Mapping[str, Any] | None,

@@ -8,7 +8,7 @@
 
     temperature = app.variable("temperature", float, 0.7, ge=0.0, le=2.0)
 
-A program may have a state, a JSON object through which an optimiser tunes it:
+A program may have a state, a JSON object through which an optimizer tunes it:
 
     {"instructions": "Name the module.", "demos": [{"answer": "json"}], "variables": {"warmth": 0.3}}
 

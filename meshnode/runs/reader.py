@@ -134,7 +134,7 @@ def _load_through_local_nodes(run: str, local: Run | None) -> StoredRun | None:
 
 
 class StoredRun:
-    """A stored evaluation or optimisation, read lazily. Call `close`, or use it as a context manager."""
+    """A stored evaluation or optimization, read lazily. Call `close`, or use it as a context manager."""
 
     def __init__(self, store: RunReader, run: Run) -> None:
         self._store = store
@@ -167,7 +167,7 @@ class StoredRun:
 
     @property
     def score(self) -> float:
-        """The mean score of the completed examples, times 100. For an optimisation, the best trial's score."""
+        """The mean score of the completed examples, times 100. For an optimization, the best trial's score."""
         stored_score = (self.run.summary or {}).get("score")
         if stored_score is not None:
             return float(stored_score)
@@ -176,12 +176,12 @@ class StoredRun:
 
     @property
     def best_trial(self) -> int:
-        """The number of an optimisation's best trial; 0 for other runs, and until it has ended."""
+        """The number of an optimization's best trial; 0 for other runs, and until it has ended."""
         return best_trial(self.run)
 
     @property
     def state(self) -> dict[str, Any] | None:
-        """The evaluated program state, or an optimisation's best state. None means the initial state."""
+        """The evaluated program state, or an optimization's best state. None means the initial state."""
         if (best := (self.run.summary or {}).get("state")) is not None:
             return dict(best)
         if self.run.kind != "evaluation" or (checkpoint := self._store.load_checkpoint(self.run_id)) is None:
@@ -195,7 +195,7 @@ class StoredRun:
     def conditions(self) -> dict[str, Any]:
         """The conditions of the run: the values of "app", "files", "data", "lm", "variables", "models" and "served_by".
 
-        For an optimisation, those of its best trial. Empty for a run of an earlier release.
+        For an optimization, those of its best trial. Empty for a run of an earlier release.
         """
         summary = self.run.summary or {}
         if self.run.kind in _OBSERVED or (self.run.kind != KIND and "examples" in summary):
@@ -226,7 +226,7 @@ class StoredRun:
         """Yield rows lazily, in index order.
 
         failed: only failed rows. worst: only this many rows, lowest score first. indexes: only these rows.
-        trial: an optimisation's trial; by default the best one, as in `score` and `state`.
+        trial: an optimization's trial; by default the best one, as in `score` and `state`.
         """
         rows = self._trial(trial)
         if not failed and worst is None and indexes is None:
@@ -280,13 +280,13 @@ class StoredRun:
         return ScoreHistory.load(self._store.load_checkpoint(self.run_id) if self.run.kind in _OBSERVED else None)
 
     def trials(self) -> list[Trial]:
-        """Return an optimisation's trials in order."""
+        """Return an optimization's trials in order."""
         return load_trials(self._store, self.run_id) if self.run.kind == KIND else []
 
     def compare(self, later: StoredRun) -> Comparison:
         """Compare a later run with this one, example by example. `apart` flags a different program or metric.
 
-        An optimisation is represented by its best trial, as in `score` and `state`. Raises InvalidInput for a job.
+        An optimization is represented by its best trial, as in `score` and `state`. Raises InvalidInput for a job.
         """
         if job := next((one.run_id for one in (self, later) if one.is_job), None):
             raise InvalidInput(f"run {job} is a job, which has no examples to compare; see `meshnode runs show {job}`")

@@ -34,11 +34,13 @@ from meshnode.server.routes import (
     dashboard,
     demos,
     deploy,
+    detached_runs,
     ecosystems,
     gossip,
     invitations,
     jobs,
     key_rotation,
+    limits,
     models,
     programs,
     raft,
@@ -48,9 +50,7 @@ from meshnode.server.routes import (
     variables,
 )
 from meshnode.server.routes import node as node_routes
-from meshnode.server.routes.detached_runs import DetachedRunRoutes
 from meshnode.server.routes.evaluate import EvaluateEndpoint
-from meshnode.server.routes.limits import LimitRoutes
 from meshnode.server.routes.status_stream import EventsEndpoint
 from meshnode.server.staleness import StaleHeader
 from meshnode.server.status.mesh_status import LiveMeshStatus
@@ -62,11 +62,13 @@ _RESOURCES = (
     backup,
     demos,
     deploy,
+    detached_runs,
     ecosystems,
     gossip,
     invitations,
     jobs,
     key_rotation,
+    limits,
     models,
     programs,
     raft,
@@ -99,8 +101,6 @@ def build(
     app = Starlette(
         routes=[
             *(route for resource in _RESOURCES for route in resource.ROUTES),
-            *DetachedRunRoutes(node).routes(),
-            *LimitRoutes(node).routes(),
             Route("/evaluate", EvaluateEndpoint(node), methods=["POST"]),
             Route("/events", EventsEndpoint(mesh_status)),
             *extra_routes,
@@ -134,7 +134,7 @@ class _AdmissionControl:
         if scope["path"] in _PROBES:
             await self.app(scope, receive, send)
             return
-        if self._node.standing == "joining":
+        if self._node.phase == "joining":
             refusal = error_response("starting", str(why_not_ready(self._node)), 503, retry_after_s=1.0)
             await refusal(scope, receive, send)
             return
@@ -170,7 +170,7 @@ class _ShutdownErrors:
         try:
             await self._app(scope, receive, send_and_note)
         except asyncio.CancelledError:
-            if has_begun or self._node.standing != "leaving":
+            if has_begun or self._node.phase != "leaving":
                 raise
             failure = self._node.failure
             if not isinstance(failure, MeshError):

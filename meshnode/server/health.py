@@ -24,7 +24,7 @@ SLOW_DISK_S = 0.5  # repeated ones that take longer delay every write that this 
 def why_not_ready(node: ServedNode) -> str | None:
     """Return why the node cannot accept work, or None if it is ready."""
     if not node.serving:
-        return _NOT_SERVING[node.standing]
+        return _NOT_SERVING[node.phase]
     for state in (node.mesh.state, node.variables.state):
         if not state.freshness.is_known:
             return hide_in_text(str(state.freshness.problem))

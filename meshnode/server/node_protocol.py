@@ -37,7 +37,7 @@ class Ecosystems(Protocol):
         """Return the status of this node's roles."""
         ...
 
-    def look(self) -> Awaitable[list[dict[str, Any]]]:
+    def status(self) -> Awaitable[list[dict[str, Any]]]:
         """Return the status of the roles on all live nodes."""
         ...
 
@@ -55,7 +55,7 @@ class ServedNode(Protocol):
         ...
 
     @property
-    def standing(self) -> Literal["joining", "serving", "leaving"]:
+    def phase(self) -> Literal["joining", "serving", "leaving"]:
         """The lifecycle phase. The rest of the node is unusable while it is joining."""
         ...
 

@@ -12,7 +12,7 @@ import pytest
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.node import Config
-from meshnode.node.controllers.routes import AdviceRoutes
+from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
 from tests.docs import settings
@@ -74,7 +74,7 @@ async def test_documented_routes_match_the_served_routes() -> None:
     named = re.findall(r"^\| `(GET|POST) (\S+)`", page.read_text(), re.MULTILINE)
     served = [
         (method, re.sub(r":\w+}", "}", route.path))
-        for route in routes_of(build(StandIn(), token="any", extra_routes=AdviceRoutes(StandIn()).routes()))
+        for route in routes_of(build(StandIn(), token="any", extra_routes=ADVICE_ROUTES))
         for method in (route.methods or {"GET"}) - {"HEAD"}
         if route.path not in _FILES
     ]

@@ -25,7 +25,7 @@ def tasks() -> str:
 
 def inside(nodes: Iterable[Node]) -> str:
     """Format the nodes' links and pending calls, reads and writes."""
-    return "\n".join(line for node in nodes for line in (f"== {node.name}, {node.standing}", *_inside(node)))
+    return "\n".join(line for node in nodes for line in (f"== {node.name}, {node.phase}", *_inside(node)))
 
 
 def _lines(awaited: Any) -> Iterator[str]:

@@ -31,7 +31,7 @@ from meshnode.evaluation.table_export import plain
 from meshnode.evaluation.variant_race import RaceProgress
 from meshnode.node import Node
 from meshnode.optimization.history import KIND as OPTIMIZATION
-from meshnode.optimization.results import OptimisationProgress, OptimisationResult
+from meshnode.optimization.results import OptimizationProgress, OptimizationResult
 from meshnode.programs.app import load_app
 from meshnode.recovery import Reason
 from meshnode.runs.store import default_url
@@ -123,8 +123,8 @@ class InProcessProgramClient(ProgramClient):
         return [(label, one.summary() | ({} if one.complete else {"dropped": True})) for label, one in results.items()]
 
     def optimize(
-        self, program: str, examples: Examples, options: dict[str, Any], show: Callable[[OptimisationProgress], None]
-    ) -> OptimisationResult:
+        self, program: str, examples: Examples, options: dict[str, Any], show: Callable[[OptimizationProgress], None]
+    ) -> OptimizationResult:
         """Call `Node.optimize`."""
         run_ids: list[str] = []
         options = {**self._placement, **options, "on_progress": show, "on_run": run_ids.append}

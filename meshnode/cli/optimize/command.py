@@ -209,7 +209,7 @@ def _in_process(node: MeshConnection) -> InProcessProgramClient:
         return InProcessProgramClient.for_flags(node)
     except MeshError as error:
         if error.reason == Reason.NO_LOCAL_NODE:
-            raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
+            raise MeshError(f"{error}, or optimize in this process with --app MODULE:ATTR") from None
         raise
 
 

@@ -1,4 +1,4 @@
-"""Prints what an optimisation would cost, and what its candidates cost for their scores."""
+"""Prints what an optimization would cost, and what its candidates cost for their scores."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from meshnode.core.text.money import amount
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.node import Node
-    from meshnode.optimization.estimate import OptimisationEstimate
+    from meshnode.optimization.estimate import OptimizationEstimate
 
 
 def estimate(
@@ -22,13 +22,13 @@ def estimate(
 
     from meshnode.cli.connection.temporary_node import run_on_temporary_node
     from meshnode.evaluation.pinning import Pins
-    from meshnode.optimization.estimate import estimate_optimisation
-    from meshnode.optimization.request import optimisation_request
+    from meshnode.optimization.estimate import estimate_optimization
+    from meshnode.optimization.request import optimization_request
 
-    request = optimisation_request(program, settings)
+    request = optimization_request(program, settings)
 
-    async def work(node: Node) -> OptimisationEstimate:
-        return await estimate_optimisation(node.mesh, program, examples, request, Pins(node.mesh, node.variables))
+    async def work(node: Node) -> OptimizationEstimate:
+        return await estimate_optimization(node.mesh, program, examples, request, Pins(node.mesh, node.variables))
 
     found = run_on_temporary_node(config, work)
     if as_json:
@@ -53,7 +53,7 @@ def _span(bounds: Iterable[str]) -> str:
 
 
 def print_trade_offs(result: Mapping[str, Any]) -> None:
-    """Print score against cost, if the optimisation compared them."""
+    """Print score against cost, if the optimization compared them."""
     from meshnode.cli.runs.rows import format_interval
 
     rows = [

@@ -39,7 +39,7 @@ def promote(
 ) -> None:
     """Make a state a program's default on every node.
 
-    RUN is the id or name of an optimisation or evaluation, or last. FILE is the output of `optimize`, `demos select` or
+    RUN is the id or name of an optimization or evaluation, or last. FILE is the output of `optimize`, `demos select` or
     DSPy's `save`. A state that the program cannot load is rejected.
     """
     if (source is not None) + rollback + history != 1:

@@ -1,4 +1,4 @@
-"""Prints an optimisation's result and trials."""
+"""Prints an optimization's result and trials."""
 
 from __future__ import annotations
 

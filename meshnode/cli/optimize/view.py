@@ -1,4 +1,4 @@
-"""Shows a running optimisation: its best score against the dollars spent, its candidates, and its instruction diff.
+"""Shows a running optimization: its best score against the dollars spent, its candidates, and its instruction diff.
 
 Progress is an `OptimizationProgress` as JSON. A node of an earlier release reports no trials.
 """

@@ -26,7 +26,7 @@ from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from meshnode.runs import KeptRun
+    from meshnode.runs import StoredRun
     from meshnode.runs.score_history import ScoreHistory
     from meshnode.runs.store.runs import Run, Runs
     from meshnode.usage import Use
@@ -37,7 +37,7 @@ POINTS = 200  # points plotted for a long evaluation
 
 @click.group()
 def runs() -> None:
-    """Inspect stored evaluations and optimisations."""
+    """Inspect stored evaluations and optimizations."""
 
 
 for _command in (*run_control.COMMANDS, rescore):
@@ -163,7 +163,7 @@ def diff(before: str, after: str, most: int, url: str | None, node: MeshConnecti
 def export(run: str, out: Path, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """Write a run's inputs, outputs and scores to a file, in input order.
 
-    An optimisation exports the rows of its best trial.
+    An optimization exports the rows of its best trial.
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
@@ -318,14 +318,14 @@ def _print_score_history(history: ScoreHistory, began: float) -> None:
         print_text("\n".join(plot(curve, unit=" s")))
 
 
-def _trials(stored: KeptRun) -> list[dict[str, Any]]:
+def _trials(stored: StoredRun) -> list[dict[str, Any]]:
     from meshnode.optimization.results import summary
 
     return [summary(trial) for trial in stored.trials()]
 
 
-def _curve(stored: KeptRun) -> tuple[list[tuple[float, float]], str]:
-    """Return an optimisation's scores over time, or an evaluation's running mean over examples."""
+def _curve(stored: StoredRun) -> tuple[list[tuple[float, float]], str]:
+    """Return an optimization's scores over time, or an evaluation's running mean over examples."""
     from meshnode.optimization.history import KIND
 
     if stored.run.kind == KIND:

@@ -69,7 +69,7 @@ def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
     "--out",
     metavar="PATH",
     type=FILE,
-    help="Write an optimisation's best state to this file, or a job's files into this folder.",
+    help="Write an optimization's best state to this file, or a job's files into this folder.",
 )
 @click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
@@ -230,7 +230,7 @@ def _path(run: str) -> str:
 
 
 def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
-    """Print how far a paused, cancelled or failed run got, and write an optimisation's best state."""
+    """Print how far a paused, cancelled or failed run got, and write an optimization's best state."""
     if best is not None:
         write_state(best["state"], out)
     if as_json:

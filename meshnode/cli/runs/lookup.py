@@ -10,11 +10,11 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import InvalidInput, Unreachable
 
 if TYPE_CHECKING:
-    from meshnode.runs import KeptRun
+    from meshnode.runs import StoredRun
     from meshnode.runs.store.runs import Run
 
 
-def load_run(run: str, url: str | None, node: MeshConnection | None) -> KeptRun:
+def load_run(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:
     """Load a run by id or name, or the newest. url: the value of --runs. Raises as `meshnode.runs.load` does."""
     from meshnode.runs import load
 

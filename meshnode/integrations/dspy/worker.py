@@ -116,11 +116,11 @@ class ServedProgram:
         return [gap for lm in self._known_models() if (gap := why_unmetered(lm))]
 
     def find_instructions(self) -> str | dict[str, str]:
-        """Return the instructions that an optimiser may rewrite."""
+        """Return the instructions that an optimizer may rewrite."""
         return state.instructions_of(self._module)
 
     def find_predictors(self) -> list[Predictor]:
-        """Describe the predictors, for the checks and estimates that precede an optimisation."""
+        """Describe the predictors, for the checks and estimates that precede an optimization."""
         default = self._default_model()
         return [
             Predictor(

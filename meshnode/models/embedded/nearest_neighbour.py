@@ -3,7 +3,7 @@
 It is not a language model. It knows nothing, generates nothing and cannot follow an instruction: it finds, among the
 solved examples that the prompt itself shows, the one that has most words in common with the question, and repeats its
 answer. Without demonstrations, or without a word in common with any, it says "unknown". It has the one property of a
-real model that an optimiser needs: more and better-chosen demonstrations raise its score.
+real model that an optimizer needs: more and better-chosen demonstrations raise its score.
 
 Nearest means: largest cosine between TF-IDF vectors over words and parts of identifiers, where
 tf = 1 + ln(count) and idf = 1 + ln((1 + N) / (1 + df)) over the N demonstrations of this prompt (Salton & Buckley 1988,

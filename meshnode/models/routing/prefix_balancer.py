@@ -11,7 +11,7 @@ rendezvous affinity   a hash of the prompt's key and the endpoint's name (Thaler
 Every node computes the same rendezvous affinities, so nodes agree without sharing a table. They also agree on what to
 move when an endpoint is busy: the prefixes for which another endpoint scores nearly as high. Hashing spreads prefixes
 unevenly, however, so it only dominates while other nodes are sending requests too, and never for a conversation that
-this node has seen. An optimisation overrides the hash: the lanes of its candidates
+this node has seen. An optimization overrides the hash: the lanes of its candidates
 (`meshnode.programs.tasks.lanes`) are assigned to the servers round-robin.
 
 A prefix with more requests in flight than one endpoint's share loses its value, and so spreads over the endpoints. No

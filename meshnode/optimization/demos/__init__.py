@@ -6,6 +6,7 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     chosen.demos, chosen.digest, chosen.decided, chosen.reason
 
     select            opens or joins a round, or falls back to local selection
+    messages          the requests between nodes
     validator         one node's part in a round: propose, score, commit, reveal, vote
     program_runner    generates and scores candidates on this node's workers
     set_search        explores sets of candidates, then races the best
@@ -25,9 +26,10 @@ which parts tolerate Byzantine faults and which only crashes.
 
 from __future__ import annotations
 
+from meshnode.optimization.demos.messages import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.result import Selection, of_proof
-from meshnode.optimization.demos.select import Demos, SelectDemos, SelectionUpdate
+from meshnode.optimization.demos.select import Demos
 
 # The names in earlier releases.
 Choose = SelectDemos

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import AsyncGenerator, Callable
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -30,10 +30,11 @@ from meshnode.errors import InvalidInput, MeshError, Overloaded, RemoteError
 from meshnode.evaluation.dataset import read_all
 from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error
 from meshnode.evaluation.state_loading import state_as_object
-from meshnode.mesh import Caller, ChannelName, Member, Mesh, Request, State
+from meshnode.mesh import Caller, Member, Mesh, State
 from meshnode.optimization.demos import weights as weighing
 from meshnode.optimization.demos.estimate import LOCAL_CANDIDATES_PER_DEMO, MIN_DEADLINE_S, Plan, estimated_runs, plan
 from meshnode.optimization.demos.journal import RoundJournal
+from meshnode.optimization.demos.messages import Begin, GetRecentRounds, Invite, Invited, SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.program_runner import CandidateRunner, Outcome
 from meshnode.optimization.demos.progress import RoundProgress, RoundProgressBoard
 from meshnode.optimization.demos.result import Selection, of_proof, selection_of
@@ -57,71 +58,6 @@ MAX_CONCURRENT_ROUNDS = 4  # per node
 REMEMBERED = 10_000  # rounds; far more than the log retains
 LOCAL_PART = 0.25  # fraction of the deadline reserved for local selection
 ROUND_TRIP_S = 1.0  # allowed for the round trip when delegating
-
-
-class Invited(msgspec.Struct, array_like=True, frozen=True):
-    """The response to an `Invite`: the node's 32-byte Ed25519 public key.
-
-    The node id is the key's hash, which prevents impersonation.
-    """
-
-    public_key: bytes
-
-
-class Invite(Request[Invited], array_like=True, frozen=True):
-    """An invitation to validate a round for a program."""
-
-    command: ClassVar[str] = "mesh.demos.invite"
-    channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = Invited
-
-    program: str
-
-
-class Begin(Request[bool], array_like=True, frozen=True):
-    """A request to join a round that is, or soon will be, in the log. Acknowledged immediately."""
-
-    command: ClassVar[str] = "mesh.demos.begin"
-    reply: ClassVar[Any] = bool
-
-    task: RoundSpec
-
-
-class SelectionUpdate(msgspec.Struct, frozen=True):
-    """One item of a selection stream: progress, or the final result."""
-
-    progress: RoundProgress | None = None
-    chosen: Selection | None = None
-
-
-class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
-    """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
-
-    The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
-    node of an earlier release; others derive the deadline from their estimate.
-    """
-
-    command: ClassVar[str] = "mesh.demos.select"
-    reply: ClassVar[Any] = SelectionUpdate
-
-    program: str
-    train: bytes
-    k: int = 8
-    metric: str = "exact"
-    deadline_s: float = 60.0
-    threshold: float | None = 0.5
-    weights: Weights | None = None
-    state: bytes = b""
-    labelled: int = 16
-    runs: int = RUNS
-    derives_deadline: bool = False
-
-
-class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):
-    """A request for the latest progress of a node's recent rounds."""
-
-    command: ClassVar[str] = "mesh.demos.recent"
-    reply: ClassVar[Any] = list[RoundProgress]
 
 
 class Demos:

@@ -22,7 +22,7 @@ from meshnode.models.request_types import Backend
 from meshnode.optimization.concurrency import run_all
 from meshnode.optimization.reflective.instructions import instructions_of
 from meshnode.optimization.reflective.reflection_tasks import Reflection, run_reflection
-from meshnode.optimization.request import OptimisationRequest
+from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.search_space import State
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.runs.store.trial_rows import SIDE_TRIALS
@@ -33,7 +33,7 @@ Batch = tuple[State, Sequence[Mapping[str, Any]]]
 
 
 class SideRuns:
-    """The side runs of one optimisation. Methods raise as `evaluate` does.
+    """The side runs of one optimization. Methods raise as `evaluate` does.
 
     models: sends a model request; None if this process cannot. require_funds(rows, usd): raises BudgetUsedUp unless
     the budget allows a further trial after these program runs and dollars.
@@ -43,7 +43,7 @@ class SideRuns:
         self,
         mesh: Mesh,
         program: str,
-        request: OptimisationRequest,
+        request: OptimizationRequest,
         runner: TrialRunner,
         models: Backend | None,
         require_funds: Callable[[int, float], None],

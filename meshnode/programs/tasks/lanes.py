@@ -1,6 +1,6 @@
 """Carries a task's lane to the model router.
 
-An optimisation evaluates its candidates in numbered lanes, one at a time in each. The router prefers a different model
+An optimization evaluates its candidates in numbered lanes, one at a time in each. The router prefers a different model
 server for each lane, so that a candidate's prompt is computed on one server only. The lane is a suffix of the task's
 mark, which already accompanies each of the task's model requests.
 """

@@ -1,4 +1,4 @@
-"""Run stores: persist evaluations and optimisations with their metrics, checkpoints and rows.
+"""Run stores: persist evaluations and optimizations with their metrics, checkpoints and rows.
 
     runs     the protocol and record types
     sql      SQLAlchemy backends: sqlite:///runs.db, :memory:, postgresql://…

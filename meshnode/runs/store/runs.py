@@ -31,7 +31,7 @@ _RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One evaluation or optimisation. Times are Unix timestamps.
+    """One evaluation or optimization. Times are Unix timestamps.
 
     `summary` holds the result once the run ends, and its owner until then; see `run_owner`.
     """

@@ -15,12 +15,12 @@ from meshnode.runs.store.runs import MAX_INDEX, PAGE_ROWS, Finished, Run, RunRea
 Indexed = TypeVar("Indexed", Finished, Scored)
 
 SPAN = 1 << 32  # maximum rows per trial
-TEST_TRIALS = 500_000  # the held-out rows of an optimisation's trial n are stored as trial TEST_TRIALS + n
+TEST_TRIALS = 500_000  # the held-out rows of an optimization's trial n are stored as trial TEST_TRIALS + n
 SIDE_TRIALS = 1 << 20  # the first trial number of the minibatches and reflections of the strategy `gepa`
 
 
 def best_trial(run: Run) -> int:
-    """Return the trial that represents a run: an optimisation's best one once it has ended, and otherwise 0."""
+    """Return the trial that represents a run: an optimization's best one once it has ended, and otherwise 0."""
     return int((run.summary or {}).get("best", 0))
 
 

@@ -4,7 +4,7 @@ POST   /detached-runs                          submit JSON lines, as for POST /e
 GET    /detached-runs                          all statuses, newest first
 GET    /detached-runs/RUN                      one status
 GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"};
-                                               before an optimisation's error, {"best"} has its best state
+                                               before an optimization's error, {"best"} has its best state
 POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget_usd": USD, "retry_failed": true}
 POST   /detached-runs/RUN/delete               delete all copies
 """
@@ -21,8 +21,6 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.text.json_text import from_json
 from meshnode.detached.api import RunHandle, RunStatus
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
@@ -31,11 +29,12 @@ from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_ru
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.jobs.reader import JobResult
 from meshnode.optimization.history import KIND as OPTIMISATION
-from meshnode.optimization.results import OptimisationResult
+from meshnode.optimization.results import OptimizationResult
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import decode_body, read_body
 from meshnode.server.responses import error_body, json_response, to_json
+from meshnode.server.routes import node_of
 from meshnode.server.routes.evaluate import LineBody, decode_options, read_examples
 
 STATUS_EVERY_S = 0.5  # without a change, the last status is repeated
@@ -45,7 +44,7 @@ _DEFAULTS = msgspec.structs.asdict(EvaluationRequest()) | {"metric": None, "task
 
 
 class SubmitOptions(EvaluationOptions, DetachedOptions, total=False):
-    """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimisation."""
+    """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimization."""
 
     program: Required[str]
     metric: Required[str | list[str]]
@@ -60,108 +59,103 @@ class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
     retry_failed: bool = False
 
 
-class DetachedRunRoutes:
-    """Handlers for /detached-runs."""
+async def list_runs(request: Request) -> Response:
+    """Return all statuses, newest first."""
+    return json_response(await node_of(request).detached.list())
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/detached-runs", self._list),
-            Route("/detached-runs", self._submit, methods=["POST"]),
-            Route("/detached-runs/{run}", self._one),
-            Route("/detached-runs/{run}/result", self._result),
-            Route("/detached-runs/{run}/{action}", self._control, methods=["POST"]),
-        ]
+async def submit_run(request: Request) -> Response:
+    """Read a submission and respond with its status."""
+    node = node_of(request)
+    body = LineBody(request.receive)
+    reading, work = asyncio.create_task(body.read()), asyncio.create_task(_upload(node, body))
+    try:
+        await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        reading.cancel()
+        work.cancel()
+        await asyncio.wait([reading, work])
+    if work.cancelled():
+        raise InvalidInput("the client disconnected during the submission")
+    status = msgspec.structs.asdict(await work.result().progress())
+    return json_response(status | persistence_warning(node, "the run may not resume"), 202)
 
-    async def _list(self, _: Request) -> Response:
-        return json_response(await self._node.detached.list())
 
-    async def _submit(self, request: Request) -> Response:
-        body = LineBody(request.receive)
-        reading, work = asyncio.create_task(body.read()), asyncio.create_task(self._upload(body))
-        try:
-            await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            reading.cancel()
-            work.cancel()
-            await asyncio.wait([reading, work])
-        if work.cancelled():
-            raise InvalidInput("the client disconnected during the submission")
-        status = msgspec.structs.asdict(await work.result().progress())
-        return json_response(status | persistence_warning(self._node, "the run may not resume"), 202)
+async def _upload(node: ServedNode, body: LineBody) -> RunHandle:
+    options = decode_options(await anext(body.lines(), b""), SubmitOptions)
+    program, search = options.pop("program"), options.pop("optimize", None)
+    options = {name: value for name, value in options.items() if value != _DEFAULTS.get(name)}
+    if search is None:
+        return await node.detached.evaluate(program, read_examples(body), **options)
+    try:  # strings would be read as paths on this node
+        msgspec.convert([search.get("train"), search.get("test")], list[list[dict[str, Any]] | None])
+        msgspec.convert(search.get("base"), dict[str, Any] | None)
+    except msgspec.ValidationError:
+        raise InvalidInput("optimize: give train and test as lists of objects, and base as an object") from None
+    if misplaced := search.keys() & {"program", "examples", "state", "self"}:
+        raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
+    return await node.detached.optimize(program, read_examples(body), **search | options)
 
-    async def _upload(self, body: LineBody) -> RunHandle:
-        options = decode_options(await anext(body.lines(), b""), SubmitOptions)
-        program, search = options.pop("program"), options.pop("optimize", None)
-        options = {name: value for name, value in options.items() if value != _DEFAULTS.get(name)}
-        if search is None:
-            return await self._node.detached.evaluate(program, read_examples(body), **options)
-        try:  # strings would be read as paths on this node
-            msgspec.convert([search.get("train"), search.get("test")], list[list[dict[str, Any]] | None])
-            msgspec.convert(search.get("base"), dict[str, Any] | None)
-        except msgspec.ValidationError:
-            raise InvalidInput("optimize: give train and test as lists of objects, and base as an object") from None
-        if misplaced := search.keys() & {"program", "examples", "state", "self"}:
-            raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
-        return await self._node.detached.optimize(program, read_examples(body), **search | options)
 
-    async def _one(self, request: Request) -> Response:
-        run = await self._node.detached.get(request.path_params["run"])
-        return json_response(await run.progress())
+async def get_status(request: Request) -> Response:
+    """Return one run's status."""
+    run = await node_of(request).detached.get(request.path_params["run"])
+    return json_response(await run.progress())
 
-    async def _control(self, request: Request) -> Response:
-        run = await self._node.detached.get(request.path_params["run"])
-        match request.path_params["action"]:
-            case "cancel":
-                await run.cancel()
-            case "delete":
-                await run.delete()
-            case "pause":
-                await run.pause()
-            case "resume":
-                try:
-                    body: _ResumeBody = from_json(await read_body(request, 1024) or b"{}", _ResumeBody)
-                except UNDECODABLE as error:
-                    raise InvalidInput(f"body: {error}; send {{budget_usd, retry_failed}}, or nothing") from None
-                await run.resume(**msgspec.structs.asdict(body))
-            case other:
-                raise UnknownMethod(f"a run has no action {other!r}; use cancel, pause, resume or delete")
-        return json_response(await run.progress())
 
-    async def _result(self, request: Request) -> Response:
-        run = await self._node.detached.get(request.path_params["run"])
-        return StreamingResponse(self._result_lines(run), media_type="application/x-ndjson")
+async def control_run(request: Request) -> Response:
+    """Cancel, pause, resume or delete a run."""
+    run = await node_of(request).detached.get(request.path_params["run"])
+    match request.path_params["action"]:
+        case "cancel":
+            await run.cancel()
+        case "delete":
+            await run.delete()
+        case "pause":
+            await run.pause()
+        case "resume":
+            content = await read_body(request, 1024) or b"{}"
+            body = decode_body(content, _ResumeBody, expected="{budget_usd, retry_failed}, or nothing")
+            await run.resume(**msgspec.structs.asdict(body))
+        case other:
+            raise UnknownMethod(f"a run has no action {other!r}; use cancel, pause, resume or delete")
+    return json_response(await run.progress())
 
-    async def _result_lines(self, run: RunHandle) -> AsyncIterator[bytes]:
-        waiting = asyncio.create_task(run.wait(keep_results=False))
-        try:
-            async with aclosing(_statuses_until(run, waiting)) as statuses:
-                async for status in statuses:
-                    if not self._node.serving:  # the client reconnects; an open stream would delay the shutdown
-                        return
-                    yield to_json({"status": status}) + b"\n"
-            result, chunk = waiting.result(), bytearray()
-            if isinstance(result, EvaluationResult):
-                async for finished in run.stored_rows():
-                    row = row_with_its_run(to_row(finished))
-                    if finished.score < 1:  # for the table of the worst rows
-                        row["example"] = plain(to_stored_row(finished).example)
-                    chunk += to_json({"row": row}) + b"\n"
-                    if len(chunk) >= CHUNK_BYTES:
-                        yield bytes(chunk)
-                        chunk.clear()
-            summary = result.summary() if isinstance(result, EvaluationResult) else _summary_of(result)
-            yield bytes(chunk) + to_json({"result": summary}) + b"\n"
-        except MeshError as error:
-            with suppress(MeshError):
-                async for line in _last_lines(run):
-                    yield to_json(line) + b"\n"
-            yield to_json(error_body(error.code, str(error))) + b"\n"
-        finally:
-            waiting.cancel()
+
+async def stream_result(request: Request) -> Response:
+    """Stream a run's status until it ends, then its rows and result."""
+    node = node_of(request)
+    run = await node.detached.get(request.path_params["run"])
+    return StreamingResponse(_result_lines(node, run), media_type="application/x-ndjson")
+
+
+async def _result_lines(node: ServedNode, run: RunHandle) -> AsyncIterator[bytes]:
+    waiting = asyncio.create_task(run.wait(keep_results=False))
+    try:
+        async with aclosing(_statuses_until(run, waiting)) as statuses:
+            async for status in statuses:
+                if not node.serving:  # the client reconnects; an open stream would delay the shutdown
+                    return
+                yield to_json({"status": status}) + b"\n"
+        result, chunk = waiting.result(), bytearray()
+        if isinstance(result, EvaluationResult):
+            async for finished in run.stored_rows():
+                row = row_with_its_run(to_row(finished))
+                if finished.score < 1:  # for the table of the worst rows
+                    row["example"] = plain(to_stored_row(finished).example)
+                chunk += to_json({"row": row}) + b"\n"
+                if len(chunk) >= CHUNK_BYTES:
+                    yield bytes(chunk)
+                    chunk.clear()
+        summary = result.summary() if isinstance(result, EvaluationResult) else _summary_of(result)
+        yield bytes(chunk) + to_json({"result": summary}) + b"\n"
+    except MeshError as error:
+        with suppress(MeshError):
+            async for line in _last_lines(run):
+                yield to_json(line) + b"\n"
+        yield to_json(error_body(error.code, str(error))) + b"\n"
+    finally:
+        waiting.cancel()
 
 
 async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenerator[RunStatus, None]:
@@ -183,7 +177,7 @@ async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenera
         await updates.aclose()
 
 
-def _summary_of(result: OptimisationResult | JobResult) -> Any:
+def _summary_of(result: OptimizationResult | JobResult) -> Any:
     return result if isinstance(result, JobResult) else result.to_json()
 
 
@@ -195,3 +189,12 @@ async def _last_lines(run: RunHandle) -> AsyncIterator[dict[str, Any]]:
     yield {"status": status}
     if status.kind == OPTIMISATION and (best := await run.best()) is not None:
         yield {"best": best}
+
+
+ROUTES = [
+    Route("/detached-runs", list_runs),
+    Route("/detached-runs", submit_run, methods=["POST"]),
+    Route("/detached-runs/{run}", get_status),
+    Route("/detached-runs/{run}/result", stream_result),
+    Route("/detached-runs/{run}/{action}", control_run, methods=["POST"]),
+]

@@ -27,7 +27,7 @@ class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def list_roles(request: Request) -> Response:
     """List the roles on all live nodes."""
-    return json_response(await node_of(request).ecosystems.look())
+    return json_response(await node_of(request).ecosystems.status())
 
 
 async def restart_roles(request: Request) -> Response:

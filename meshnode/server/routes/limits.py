@@ -13,7 +13,6 @@ import math
 from collections.abc import Iterable
 from typing import Any, get_args
 
-import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -21,7 +20,6 @@ from starlette.routing import Route
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
 from meshnode.core.audit import audit
-from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
 from meshnode.models.limits.quota_waiters import quota_waiters
@@ -33,107 +31,94 @@ from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import spend_report
 from meshnode.models.limits.user_accounts import USER
 from meshnode.models.routing.advertisements import Offer
-from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
-from meshnode.server.request_body import read_body
+from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
+from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 64 * 1024
 REQUEST_TIMEOUT_S = 5.0
 _UNCONFIRMED = ("unconfirmed_usd", "cut_off_usd")  # the second is the name in earlier releases
 
 
-class LimitRoutes:
-    """Handlers for /models/limits and /models/spent."""
+async def list_limits(request: Request) -> Response:
+    """List all limits and the requests waiting for them across the mesh."""
+    node = node_of(request)
+    model = request.query_params.get("model")
+    state = node.mesh.state
+    await state.freshness.require_known()
+    waiting = await quota_waiters(node.mesh, REQUEST_TIMEOUT_S)
+    period = node.models.limits.period
+    limits = [
+        _described(account, known, period(account, known.rules.per))
+        for account, known in state.machine.ledger
+        if model is None or split_server(account)[0] == f"model {model}"
+    ]
+    if model is None:
+        return json_response({"limits": limits, "waiting": dict(waiting)})
+    model_waiting = {
+        why: calls for why, calls in waiting.items() if limits and why.startswith(f"the limit of {model}: ")
+    }
+    return json_response({"limits": limits, "waiting": model_waiting, "refused": node.models.waits(model)})
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
 
-    def routes(self) -> list[Route]:
-        """Return the routes to mount."""
-        return [
-            Route("/models/limits", self.listed),
-            Route("/models/limits", self.set, methods=["POST"]),
-            Route("/models/spent", self.spent),
+async def set_limit(request: Request) -> Response:
+    """Set or remove a limit."""
+    node = node_of(request)
+    given = fields_of(await parse_body(request, dict[str, Any], MAX_BODY_BYTES))
+    scopes = [scope for scope in SCOPES if given.get(scope)]
+    if len(scopes) != 1:
+        raise InvalidInput(f"specify exactly one scope for the limit: {', '.join(SCOPES[:-1])} or {SCOPES[-1]}")
+    account = f"{scopes[0]} {given[scopes[0]]}"
+    state = node.mesh.state
+    if given.get("end"):
+        remaining = limit_fields(await end(node.mesh, account))
+        audit("limit.remove", target=account, **remaining)
+        return json_response(remaining)
+    rules = read_rules(given)
+    if rules == NONE:
+        raise InvalidInput("specify a limit: requests or tokens per minute, parallel calls, or a budget")
+    if scopes[0] == "model":
+        reject_model_group(given["model"], (offer for _, offer in node.models.offers()))
+    await state.synced()
+    if scopes[0] == "user":
+        account = _spelling_in_use(state.machine, account)
+    known = state.machine.ledger.get(account)
+    limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
+    audit("limit.set", target=account, **limit_fields(limited.rules))
+    lost = "this budget and its spend are lost" if limited.rules.money else "this limit is lost"
+    return json_response(limit_fields(limited.rules) | persistence_warning(node, lost))
+
+
+async def get_spend(request: Request) -> Response:
+    """Return the total spend of all nodes, including departed ones. `?by=run&only=RUN` selects one run."""
+    node = node_of(request)
+    by, only = request.query_params.get("by", "model"), request.query_params.get("only", "")
+    if by not in get_args(SumsBy):
+        raise InvalidInput(f"by: must be one of {', '.join(get_args(SumsBy))}, not {by[:50]!r}")
+    try:
+        since = float(request.query_params.get("since", "0"))
+    except ValueError:
+        since = math.nan
+    if not math.isfinite(since):
+        raise InvalidInput("since: must be a Unix time in seconds")
+    query = GetSpend(by, since, only)  # type: ignore[arg-type]  # validated above
+    ordered = await spend_report(node.mesh, query, REQUEST_TIMEOUT_S)
+    names = {member.node_id: member.name for member in node.members()} if by == "node" else {}
+    return json_response(
+        [
+            {
+                by: names.get(one.name, one.name),
+                "usd": one.reported / NANO,
+                "calls": one.calls,
+                "prompt_tokens": one.prompt,
+                "completion_tokens": one.completion,
+                "unpriced_calls": one.unpriced,
+                **(dict.fromkeys(_UNCONFIRMED, one.cut_off / NANO) if one.cut_off else {}),
+            }
+            for one in ordered
         ]
-
-    async def listed(self, request: Request) -> Response:
-        """List all limits and the requests waiting for them across the mesh."""
-        model = request.query_params.get("model")
-        state = self._node.mesh.state
-        await state.freshness.require_known()
-        waiting = await quota_waiters(self._node.mesh, REQUEST_TIMEOUT_S)
-        period = self._node.models.limits.period
-        limits = [
-            _described(account, known, period(account, known.rules.per))
-            for account, known in state.machine.ledger
-            if model is None or split_server(account)[0] == f"model {model}"
-        ]
-        if model is None:
-            return json_response({"limits": limits, "waiting": dict(waiting)})
-        model_waiting = {
-            why: calls for why, calls in waiting.items() if limits and why.startswith(f"the limit of {model}: ")
-        }
-        return json_response({"limits": limits, "waiting": model_waiting, "refused": self._node.models.waits(model)})
-
-    async def set(self, request: Request) -> Response:
-        """Set or remove a limit."""
-        try:
-            given = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=dict[str, Any])
-        except UNDECODABLE as error:
-            raise InvalidInput(f"body: {error}") from None
-        given = fields_of(given)
-        scopes = [scope for scope in SCOPES if given.get(scope)]
-        if len(scopes) != 1:
-            raise InvalidInput(f"specify exactly one scope for the limit: {', '.join(SCOPES[:-1])} or {SCOPES[-1]}")
-        account = f"{scopes[0]} {given[scopes[0]]}"
-        state = self._node.mesh.state
-        if given.get("end"):
-            remaining = limit_fields(await end(self._node.mesh, account))
-            audit("limit.remove", target=account, **remaining)
-            return json_response(remaining)
-        rules = read_rules(given)
-        if rules == NONE:
-            raise InvalidInput("specify a limit: requests or tokens per minute, parallel calls, or a budget")
-        if scopes[0] == "model":
-            reject_model_group(given["model"], (offer for _, offer in self._node.models.offers()))
-        await state.synced()
-        if scopes[0] == "user":
-            account = _spelling_in_use(state.machine, account)
-        known = state.machine.ledger.get(account)
-        limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
-        audit("limit.set", target=account, **limit_fields(limited.rules))
-        lost = "this budget and its spend are lost" if limited.rules.money else "this limit is lost"
-        return json_response(limit_fields(limited.rules) | persistence_warning(self._node, lost))
-
-    async def spent(self, request: Request) -> Response:
-        """Return the total spend of all nodes, including departed ones. `?by=run&only=RUN` selects one run."""
-        by, only = request.query_params.get("by", "model"), request.query_params.get("only", "")
-        if by not in get_args(SumsBy):
-            raise InvalidInput(f"by: must be one of {', '.join(get_args(SumsBy))}, not {by[:50]!r}")
-        try:
-            since = float(request.query_params.get("since", "0"))
-        except ValueError:
-            since = math.nan
-        if not math.isfinite(since):
-            raise InvalidInput("since: must be a Unix time in seconds")
-        query = GetSpend(by, since, only)  # type: ignore[arg-type]  # validated above
-        ordered = await spend_report(self._node.mesh, query, REQUEST_TIMEOUT_S)
-        names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
-        return json_response(
-            [
-                {
-                    by: names.get(one.name, one.name),
-                    "usd": one.reported / NANO,
-                    "calls": one.calls,
-                    "prompt_tokens": one.prompt,
-                    "completion_tokens": one.completion,
-                    "unpriced_calls": one.unpriced,
-                    **(dict.fromkeys(_UNCONFIRMED, one.cut_off / NANO) if one.cut_off else {}),
-                }
-                for one in ordered
-            ]
-        )
+    )
 
 
 def _spelling_in_use(machine: Machine, account: str) -> str:
@@ -166,3 +151,10 @@ def _described(account: str, state: Account, number: int) -> dict[str, Any]:
         **learned,
         **({"endpoint": endpoint} if endpoint else {}),
     }
+
+
+ROUTES = [
+    Route("/models/limits", list_limits),
+    Route("/models/limits", set_limit, methods=["POST"]),
+    Route("/models/spent", get_spend),
+]

@@ -14,7 +14,7 @@ a slow one skips outdated values and buffers nothing.
     sessions        live sessions, newest first
     rounds          recent demo selection rounds: participation, votes, certificate
     models          each model endpoint's node and statistics, once there is one
-    evaluations     running and recent evaluations and optimisations, with the id of their coordinator
+    evaluations     running and recent evaluations and optimizations, with the id of their coordinator
     detached        the RunStatus of unfinished detached runs, and of those that have ended meanwhile
     node:ID         that member's NodeStatusReport; null once it is gone or silent
 """
@@ -39,7 +39,7 @@ from meshnode.evaluation.active_runs import RUNS, summarize_run
 from meshnode.mesh import Member
 from meshnode.models.routing.advertisements import Offer
 from meshnode.optimization.demos import RoundProgress
-from meshnode.optimization.demos.select import GetRecentRounds
+from meshnode.optimization.demos.messages import GetRecentRounds
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.server.status.detached_statuses import follow_detached_runs
@@ -59,7 +59,7 @@ MAX_VARIABLES = 500
 MAX_ENDPOINTS = 500
 MAX_VIEWERS = 64
 
-log = structlog.get_logger("meshnode.picture")
+log = structlog.get_logger("meshnode.mesh_status")
 
 
 class Viewer:

@@ -1,4 +1,4 @@
-"""The optimisable state of an ecosystem, keyed by role name.
+"""The optimizable state of an ecosystem, keyed by role name.
 
     {"processor": {"instructions": "Be brief."}, "variables": {"warmth": 0.3}}
 

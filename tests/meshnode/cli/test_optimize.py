@@ -127,7 +127,7 @@ async def test_invalid_options_are_rejected_in_one_line(
 async def test_without_a_node_it_says_what_to_do(meshnode: CommandLine, data: Path) -> None:
     outcome = await meshnode.run("optimize", "nearest", str(data), "--metric", "exact")
     assert outcome.code == 1
-    assert outcome.error.endswith("or optimise in this process with --app MODULE:ATTR")
+    assert outcome.error.endswith("or optimize in this process with --app MODULE:ATTR")
 
 
 async def test_an_empty_run_store_is_reported(meshnode: CommandLine) -> None:

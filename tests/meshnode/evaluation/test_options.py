@@ -5,7 +5,7 @@ import pytest
 import meshnode
 from meshnode import EvaluateOptions, OptimizeOptions
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request
-from meshnode.optimization.request import OptimisationRequest, optimisation_request
+from meshnode.optimization.request import OptimizationRequest, optimization_request
 from tests.e2e.app import app, reverse
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
@@ -123,7 +123,7 @@ async def test_node_validates_arguments_like_the_client():
 
 
 @pytest.mark.parametrize(
-    ("declared", "request_type"), [(EvaluateOptions, EvaluationRequest), (OptimizeOptions, OptimisationRequest)]
+    ("declared", "request_type"), [(EvaluateOptions, EvaluationRequest), (OptimizeOptions, OptimizationRequest)]
 )
 def test_every_declared_option_has_a_default(declared, request_type):
     assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__)
@@ -131,10 +131,10 @@ def test_every_declared_option_has_a_default(declared, request_type):
 
 def test_budget_is_an_alias_of_dollars_in_evaluate_and_of_trials_in_optimize():
     assert evaluation_request("qa", {"budget": 2}) == evaluation_request("qa", {"budget_usd": 2.0})
-    assert optimisation_request("qa", {"budget": 2}) == optimisation_request("qa", {"max_trials": 2})
-    both = optimisation_request("qa", {"budget": 2, "budget_usd": 3})
+    assert optimization_request("qa", {"budget": 2}) == optimization_request("qa", {"max_trials": 2})
+    both = optimization_request("qa", {"budget": 2, "budget_usd": 3})
     assert (both.max_trials, both.budget_usd) == (2, 3.0)
     with pytest.raises(meshnode.InvalidInput, match="give only budget_usd"):
         evaluation_request("qa", {"budget": 2, "budget_usd": 3})
     with pytest.raises(meshnode.InvalidInput, match="give only max_trials"):
-        optimisation_request("qa", {"budget": 2, "max_trials": 3})
+        optimization_request("qa", {"budget": 2, "max_trials": 3})

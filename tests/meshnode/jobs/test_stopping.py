@@ -11,7 +11,7 @@ from meshnode.errors import InvalidInput, Unreachable
 from meshnode.jobs import api, files
 from meshnode.jobs.request import package
 from meshnode.server.gateway.replay import attempt_gateway
-from meshnode.server.routes.detached_runs import DetachedRunRoutes
+from meshnode.server.routes.detached_runs import _result_lines
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import started
 from tests.support.waiting import until
@@ -58,7 +58,7 @@ async def test_a_pause_after_the_commands_end_keeps_its_results_and_does_not_rep
     await job.resume()
     result = await job.wait()
     assert (result.exit_code, result.attempts) == (0, 1)
-    *_, line = [one async for one in DetachedRunRoutes(host)._result_lines(job)]
+    *_, line = [one async for one in _result_lines(host, job)]
     assert json.loads(line)["result"]["exit_code"] == 0
 
 

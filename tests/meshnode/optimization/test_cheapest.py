@@ -10,8 +10,8 @@ from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.pinning import Pins
 from meshnode.node import listeners
-from meshnode.optimization.estimate import estimate_optimisation
-from meshnode.optimization.request import optimisation_request
+from meshnode.optimization.estimate import estimate_optimization
+from meshnode.optimization.request import optimization_request
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import Nodes
 from tests.support.waiting import until
@@ -69,8 +69,8 @@ async def nodes(stub, tmp_path, monkeypatch):
 
 async def test_the_cheapest_state_on_target_is_found_estimated_and_served(nodes, stub):
     node, options = nodes["a"], SEARCH | {"target": 85}
-    request, pins = optimisation_request("route", options), Pins(node.mesh, node.variables)
-    estimate = await estimate_optimisation(node.mesh, "route", DATA, request, pins)
+    request, pins = optimization_request("route", options), Pins(node.mesh, node.variables)
+    estimate = await estimate_optimization(node.mesh, "route", DATA, request, pins)
     assert not stub.asked
 
     found = await node.optimize("route", DATA, **options)

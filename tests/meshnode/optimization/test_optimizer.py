@@ -127,7 +127,7 @@ async def test_setup_error_aborts_after_the_base_trial() -> None:
 
 
 async def test_it_is_refused_when_nothing_varies_or_an_option_is_unknown() -> None:
-    with pytest.raises(InvalidInput, match="nothing to optimise"):
+    with pytest.raises(InvalidInput, match="nothing to optimize"):
         await improve(Program(), max_demos=0)
     with pytest.raises(InvalidInput, match="no option 'speed'; it has base"):
         await improve(Program(), speed=3)

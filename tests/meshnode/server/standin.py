@@ -14,8 +14,8 @@ from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendRecords
-from meshnode.node.controllers.routes import AdviceRoutes
-from meshnode.optimization.demos.select import GetRecentRounds
+from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
+from meshnode.optimization.demos.messages import GetRecentRounds
 from meshnode.optimization.promotion import Programs
 from meshnode.server.app import build
 from meshnode.server.http_server import HttpServer, listen
@@ -95,7 +95,7 @@ class NoEcosystems:
     def describe(self) -> list[dict[str, Any]]:
         return self.roles
 
-    async def look(self) -> list[Any]:
+    async def status(self) -> list[Any]:
         return []
 
 
@@ -105,7 +105,7 @@ class StandIn:
         self.ecosystems = NoEcosystems()
         self.detached = SimpleNamespace(ownership=SimpleNamespace(progress={}))
         self.serving = True
-        self.standing: Literal["joining", "serving", "leaving"] = "serving"
+        self.phase: Literal["joining", "serving", "leaving"] = "serving"
         self.failure: Exception | None = None
         self.config = Config(name="node-a", port=0)
         self.left = asyncio.Event()
@@ -239,6 +239,6 @@ class StandIn:
 
 
 async def serve(node: StandIn) -> HttpServer:
-    server = HttpServer(build(node, token=TOKEN, extra_routes=AdviceRoutes(node).routes()), listen("127.0.0.1", 0))
+    server = HttpServer(build(node, token=TOKEN, extra_routes=ADVICE_ROUTES), listen("127.0.0.1", 0))
     await server.start()
     return server

@@ -506,6 +506,6 @@ async def test_request_cancelled_by_shutdown_gets_the_reason(
 ) -> None:
     pending = asyncio.ensure_future(client.post("/call", json={"method": "hang"}, headers=BEARER))
     await node.working.wait()
-    node.standing, node.failure = "leaving", failure
+    node.phase, node.failure = "leaving", failure
     await server.close()
     assert (await pending).json()["error"]["code"] == code

@@ -52,7 +52,7 @@ async def test_metrics_match_readiness(node: StandIn, client: httpx.AsyncClient)
 
 
 async def test_joining_node_is_live_but_not_ready(node: StandIn, client: httpx.AsyncClient) -> None:
-    node.serving, node.standing = False, "joining"
+    node.serving, node.phase = False, "joining"
     assert (await client.get("/healthz")).status_code == 200
     ready = await client.get("/readyz")
     assert (ready.status_code, "joining its mesh" in ready.text) == (503, True)
@@ -63,6 +63,6 @@ async def test_joining_node_is_live_but_not_ready(node: StandIn, client: httpx.A
         await client.post("/call", json={"method": "echo"}, headers={"Authorization": f"Bearer {TOKEN}"})
     ).status_code == 503
     assert node.called == []
-    node.standing = "leaving"
+    node.phase = "leaving"
     assert "leaving" in (await client.get("/readyz")).text
     assert (await client.get("/members")).status_code == 200

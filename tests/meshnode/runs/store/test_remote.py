@@ -4,7 +4,7 @@ from contextlib import closing
 
 import msgspec
 
-from meshnode.runs import KeptRun
+from meshnode.runs import StoredRun
 from meshnode.runs.store import open_runs, remote
 from meshnode.runs.store import runs as store_protocol
 from meshnode.runs.store.runs import Finished
@@ -19,6 +19,6 @@ def test_short_pages_and_gaps_lose_no_row(monkeypatch):
         run = store.create_run("qa", run_id="r")
         store.add_finished("r", rows)
         reader = remote.RemoteRuns(lambda params: msgspec.json.encode(remote.read_records(store, run, params)))
-        assert list(KeptRun(reader, reader.load_run("r")).every()) == reader.load_rows("r", range(100)) == rows
+        assert list(StoredRun(reader, reader.load_run("r")).every()) == reader.load_rows("r", range(100)) == rows
         assert reader.load_scores("r", first=2, last=40) == store.load_scores("r", first=2, last=40)
         assert reader.load_checkpoint("r") is None

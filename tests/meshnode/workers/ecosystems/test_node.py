@@ -103,7 +103,7 @@ async def test_a_client_runs_its_own_app_if_nobody_else_does_and_a_handler_call_
 def test_blocking_api_calls_inspects_and_restarts(app):
     with BlockingMesh(meshnode.Config(port=0, http=False, workers=1, worker_threads=2), app) as mesh:
         assert mesh.ecosystems.call("together", {})["said"] == "BEFORE"
-        (first, *_) = mesh.ecosystems.look()
+        (first, *_) = mesh.ecosystems.status()
         assert (first["role"], first["state"], first["calls"]) == ("together.coordinator", "up", 1)
         assert mesh.ecosystems.restart("together.first") == {mesh.me.name: ["together.first"]}
         assert mesh.ecosystems.call("together", {})["said"] == "BEFORE"

@@ -1,0 +1,78 @@
+"""The requests that start, join and list demo selection rounds."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import msgspec
+
+from consensus.selection.choice import Weights
+from meshnode.mesh import ChannelName, Request
+from meshnode.optimization.demos.progress import RoundProgress
+from meshnode.optimization.demos.result import Selection
+from meshnode.optimization.demos.round_spec import RUNS, RoundSpec
+
+
+class Invited(msgspec.Struct, array_like=True, frozen=True):
+    """The response to an `Invite`: the node's 32-byte Ed25519 public key.
+
+    The node id is the key's hash, which prevents impersonation.
+    """
+
+    public_key: bytes
+
+
+class Invite(Request[Invited], array_like=True, frozen=True):
+    """An invitation to validate a round for a program."""
+
+    command: ClassVar[str] = "mesh.demos.invite"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = Invited
+
+    program: str
+
+
+class Begin(Request[bool], array_like=True, frozen=True):
+    """A request to join a round that is, or soon will be, in the log. Acknowledged immediately."""
+
+    command: ClassVar[str] = "mesh.demos.begin"
+    reply: ClassVar[Any] = bool
+
+    task: RoundSpec
+
+
+class SelectionUpdate(msgspec.Struct, frozen=True):
+    """One item of a selection stream: progress, or the final result."""
+
+    progress: RoundProgress | None = None
+    chosen: Selection | None = None
+
+
+class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
+    """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
+
+    The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
+    node of an earlier release; others derive the deadline from their estimate.
+    """
+
+    command: ClassVar[str] = "mesh.demos.select"
+    reply: ClassVar[Any] = SelectionUpdate
+
+    program: str
+    train: bytes
+    k: int = 8
+    metric: str = "exact"
+    deadline_s: float = 60.0
+    threshold: float | None = 0.5
+    weights: Weights | None = None
+    state: bytes = b""
+    labelled: int = 16
+    runs: int = RUNS
+    derives_deadline: bool = False
+
+
+class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):
+    """A request for the latest progress of a node's recent rounds."""
+
+    command: ClassVar[str] = "mesh.demos.recent"
+    reply: ClassVar[Any] = list[RoundProgress]
