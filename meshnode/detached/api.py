@@ -196,7 +196,7 @@ class RunHandle:
         Returns None if its base has not been scored. Raises InvalidInput for another kind of run, or Unreachable.
         """
         if self._record().spec.kind != OPTIMISATION:
-            raise InvalidInput(f"run {self.id} is not an optimisation, so it has no best state")
+            raise InvalidInput(f"run {self.id} is not an optimization, so it has no best state")
         await self._wait_until_stopped()
         checkpoints = (await self._read("history", -1)).checkpoints
         return best_state(msgspec.json.decode(checkpoints[0].state, type=list[Trial])) if checkpoints else None

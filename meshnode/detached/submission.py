@@ -12,6 +12,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateRun, RunSpec
+from meshnode.core.fan_out import request_all
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.suggestions import did_you_mean
@@ -109,7 +110,7 @@ class Submitter:
         if newer := sorted(options.keys() & NEWER_OPTIONS):
             raise InvalidInput(
                 f"{older[0]} could take this run over, but its release has no option {newer[0]!r}; upgrade it, or run "
-                "the optimisation attached"
+                "the optimization attached"
             )
         log.warning(f"this run will neither race nor keep a test split, because {older[0]} runs an earlier release")
         return 1
@@ -152,8 +153,7 @@ class Submitter:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None
             if not (is_proposed and isinstance(error, asyncio.CancelledError)):
-                aborts = (self._mesh.request(one.node, AbortUpload(run.run_id), timeout_s=ABORT_S) for one in copies)
-                await asyncio.gather(*aborts, return_exceptions=True)
+                await request_all(self._mesh, (one.node for one in copies), AbortUpload(run.run_id), timeout_s=ABORT_S)
             raise
 
     async def _submit(

@@ -62,7 +62,7 @@ REPORT_EVERY_S = 0.5  # while trials run
 async def optimize(
     mesh: Mesh, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
 ) -> OptimizationResult:
-    """Optimise a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
+    """Optimize a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
     return await run_optimization(mesh, program, examples, optimization_request(program, options), None)
 
 

@@ -122,7 +122,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OptimizationProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """Optimisation progress: trials done out of `budget`, program runs, and the best score so far.
+    """Optimization progress: trials done out of `budget`, program runs, and the best score so far.
 
     With `wait_out_outages` it is also reported during trials; until the base has finished, the scores are 0.
     waiting: why rows are slow. failed, failures: the failed rows of all trials, in total and by cause.

@@ -26,7 +26,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     after: the log position of the caller's last write, which the program must observe.
     options: set by evaluations, whose tasks are also observed.
     user: who pays for the program's model requests.
-    lane: the optimisation lane of the task's candidate; see `meshnode.programs.tasks.lanes`.
+    lane: the optimization lane of the task's candidate; see `meshnode.programs.tasks.lanes`.
     code: the shipped project or the app version to run it in; None for the node's current app.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
