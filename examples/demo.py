@@ -57,7 +57,7 @@ def main(arguments: list[str] | None = None) -> int:
     report = Report()
     with tempfile.TemporaryDirectory(prefix="meshnode-demo-") as directory:
         # A separate runtime directory hides the demo's nodes and the user's nodes from each other.
-        os.environ["MESHNODE_RUNTIME_DIR"] = directory + "/run"
+        os.environ.update(MESHNODE_RUNTIME_DIR=f"{directory}/run", MESHNODE_MESH_DIR=f"{directory}/mesh")
         os.environ["TMPDIR"] = directory  # a killed node can't remove its sockets
         try:
             report.title(options.nodes)

@@ -33,7 +33,10 @@ def invite(
         _list(node, as_json=as_json)
     elif revoke is not None:
         revoked = post(node, "/invitations/revoke", {"id": revoke})
-        print_json(revoked) if as_json else print_status(f"invitation {revoke} is revoked")
+        if as_json:
+            print_json(revoked)
+        else:
+            print_status(f"invitation {revoke} is revoked")
     else:
         _create(node, expires, address, as_json=as_json)
 
