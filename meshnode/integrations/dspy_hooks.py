@@ -22,7 +22,7 @@ def wrap(module: str, name: str, wrapper: Callable[..., Any]) -> None:
         if (original := getattr(sys.modules[module], name, None)) is None:
             return
         wrapped = functools.update_wrapper(functools.partial(wrapper, original), original)
-        for loaded_name, loaded in list(sys.modules.items()):
+        for loaded_name, loaded in sys.modules.copy().items():  # other threads may be importing
             if loaded_name.startswith("dspy.") and vars(loaded).get(name) is original:
                 setattr(loaded, name, wrapped)
 

@@ -33,7 +33,7 @@ def loaded_version(since: float, modules: Mapping[str, ModuleType] | None = None
     """
     now = time.time()
     digests, imported = [], set[str]()
-    for name, module in sorted((sys.modules if modules is None else modules).items()):
+    for name, module in sorted((sys.modules.copy() if modules is None else modules).items()):
         if is_user_code(name, module) and (path := source_of(module)) is not None:
             digests.append(f"{path.name if name == MAIN_AGAIN else name} {_digest(path, since, now)}")
             imported |= _imported_by(path)
