@@ -1,4 +1,6 @@
-"""The mesh's replicated state machine: variables, sessions and rounds with a shared log, clock and snapshot.
+"""The mesh's replicated state machine: several machines that share one log, clock and snapshot.
+
+They hold variables, sessions, demo rounds, limits and budgets, API keys, promotions, and detached runs and jobs.
 
 Entry types:
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import click
 
+from meshnode import __version__
 from meshnode.cli.common.output import print_text
 
 #: name: "module:attribute" in this package, in the order of the help.
@@ -140,6 +141,6 @@ def _show_all_help(context: click.Context, _parameter: click.Parameter, is_given
 @click.option(
     "--help-all", is_flag=True, is_eager=True, expose_value=False, callback=_show_all_help, help="List all commands."
 )
-@click.version_option(package_name="meshnode")
+@click.version_option(__version__)
 def cli() -> None:
     """A peer-to-peer mesh that runs, evaluates and improves LM programs."""

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from tests.docs.pages import PAGES, ROOT, blocks
+from tests.docs.pages import PAGES, ROOT, blocks, tokens
 
 DOCS = ROOT / "docs"
 
@@ -44,6 +44,16 @@ def test_the_package_and_the_docs_name_one_version() -> None:
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == version
     assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == version
     assert f"meshnode-{version}-" in (DOCS / "installation.md").read_text()
+
+
+def test_every_table_column_has_a_header() -> None:
+    cells = (
+        (page, cell)
+        for page in PAGES
+        for before, cell in zip(tokens(page), tokens(page)[1:], strict=False)
+        if before.type == "th_open"
+    )
+    assert [f"{page.name}:{cell.map}" for page, cell in cells if not cell.content] == []
 
 
 def test_the_tutorial_shows_the_program_that_it_runs() -> None:

@@ -54,7 +54,7 @@ function drawComparison(found) {
 // Draw the difference and its confidence interval. An interval that crosses zero is not significant.
 function drawInterval(found) {
   const chart = $("versus-chart"), width = widthOf(chart, 88), middle = width / 2;
-  const reach = Math.max(Math.abs(found.low), Math.abs(found.high), Math.abs(found.difference), 0.5) * 1.15;
+  const reach = Math.max(Math.abs(found.low), Math.abs(found.high), Math.abs(found.difference), 0.5) * 1.25;
   const ticks = ticksOf(-reach, reach, width < 600 ? 4 : 8).filter((tick) => Math.abs(tick) <= reach);
   const x = (value) => middle + (value / reach) * (middle - 30);
   chart.replaceChildren(
@@ -65,8 +65,8 @@ function drawInterval(found) {
     make("line", { class: `interval${found.beyond_chance ? "" : " chance"}`, x1: x(found.low), x2: x(found.high), y1: 34, y2: 34 }),
     make("circle", { class: "dot-best", cx: x(found.difference), cy: 34, r: 6 }),
     // Anchor the labels outwards so that they do not overlap on a short interval.
-    make("text", { class: "mark", x: x(found.low) + 6, y: 18, "text-anchor": "end" }, found.low.toFixed(1)),
-    make("text", { class: "mark", x: x(found.high) - 6, y: 18, "text-anchor": "start" }, found.high.toFixed(1)),
+    make("text", { class: "mark", x: x(found.low) - 4, y: 18, "text-anchor": "end" }, found.low.toFixed(1)),
+    make("text", { class: "mark", x: x(found.high) + 4, y: 18, "text-anchor": "start" }, found.high.toFixed(1)),
   );
   set(chart, "aria-label", `Difference ${found.difference}, with 95 % confidence from ${found.low} to ${found.high}`);
 }

@@ -72,7 +72,7 @@ function confirmCancel(run) {
     make("h3", { id: "cancel-run-title" }, `Cancel ${run.name || run.run}?`),
     make("p", { class: "aside" }, "Its finished rows stay. A cancelled run cannot be resumed."),
     make("label", {}, "Token ", field),
-    make("p", { class: "aside" }, "Run ", make("code", {}, "meshnode page --token"), " to get this node's token. It is stored only in this tab."),
+    make("p", { class: "aside" }, "Run ", make("code", {}, "meshnode dashboard --token"), " to get this node's token. It is stored only in this tab."),
     error, make("div", { class: "buttons" }, keep, make("button", { type: "submit" }, "Cancel run")));
   const dialog = make("dialog", { "aria-labelledby": "cancel-run-title" }, form);
   field.value = token;

@@ -115,7 +115,7 @@ async function showRun(id) {
   let run = await request(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
   let hasPicked = false; // until the user picks a trial, the page follows the best one
   document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;
-  for (const section of ["about", "rows"]) $(section).hidden = false;
+  $("about").hidden = false;
   showCommands(`meshnode runs show ${run.run_id} --rows`, `meshnode.runs.load("${run.run_id}")`);
   const job = run.kind === "job" ? new JobPage(run) : null, history = new ScoreHistory();
   $("rows").classList.toggle("unscored", !isScored(run));
@@ -142,6 +142,7 @@ async function showRun(id) {
     scoreOf = new Map(chosen);
     failedOf = new Set(scores.failed);
     setText($("rows-count"), `${chosen.length === scores.index.length ? "" : `${formatNumber(chosen.length)} of `}${formatNumber(scores.index.length)}`);
+    $("rows").hidden = !scores.index.length;
     rows.show(chosen.map(([index]) => index), keepsPosition);
     drawHistogram(histogramOf(scores.score), bar?.text ?? null, (one) => {
       bar = one;

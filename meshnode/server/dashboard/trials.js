@@ -42,7 +42,7 @@ function drawTrials(run, pick, picked) {
   const candidates = candidatesOf(run), { best } = standingOf(run);
   drawCourse(candidates, run.progress?.spent?.usd ?? run.summary.spent?.usd ?? 0, pick, picked);
   drawModelTradeoff(run.trade_offs ?? [], pick);
-  $("importance-none").hidden = run.importance.length > 0;
+  $("importance").parentNode.hidden = !run.importance.length;
   sync($("importance"), run.importance, (one) => one.setting, () => make("li", {}, make("b"), make("progress", { max: 1 }), make("span", { class: "aside" })), (item, one) => {
     setText(item.children[0], one.setting);
     item.children[1].value = one.share;
