@@ -26,6 +26,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "scale.real": (["12"], "the simulator vs. real nodes"),
     "idle": (["10"], "resource usage of idle nodes"),
     "evaluation": ([], "evaluation on one node and on several"),
+    "coordinator": (["--examples=30000", "--rounds=1"], "one coordinator on 1,000 stub nodes vs. Ray"),
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),
     "jobs": (["--rounds=1", "--metric-calls=200", "--responses=10000"], "jobs: start, overhead, replay and failover"),
     "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
