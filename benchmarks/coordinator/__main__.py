@@ -81,6 +81,12 @@ async def measure(addresses: list[str], count: int, rounds: int) -> dict[str, li
     return found
 
 
+def print_rates(found: dict[str, list[Rates]]) -> None:
+    for name, rounds in found.items():
+        per_s, per_cpu_s = map(statistics.median, zip(*rounds, strict=True))
+        print(f"{name:<36}{per_s:>12,.0f}{per_cpu_s:>16,.0f}", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--examples", type=int, default=100_000)
@@ -93,15 +99,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder, stubs as addresses:
         os.environ["MESHNODE_RUNS"] = f"sqlite:///{folder}/runs.db"
         found = run(measure(addresses.split(), options.examples, options.rounds))
+    print(f"{options.examples:,} examples on {options.nodes:,} stub nodes, median of {options.rounds}")
+    print(f"{'':<36}{'per second':>12}{'per CPU-second':>16}")
+    print_rates(found)
     if Path(options.ray).exists():
         arguments = (f"--tasks={options.examples // 10}", f"--rounds={options.rounds}")
         ray = run_isolated("benchmarks.coordinator.ray_tasks", *arguments, python=options.ray, stdout=subprocess.PIPE)
-        found |= json.loads(ray.stdout.splitlines()[-1])
-    print(f"{options.examples:,} examples on {options.nodes:,} stub nodes, median of {options.rounds}")
-    print(f"{'':<36}{'per second':>12}{'per CPU-second':>16}")
-    for name, rounds in found.items():
-        per_s, per_cpu_s = map(statistics.median, zip(*rounds, strict=True))
-        print(f"{name:<36}{per_s:>12,.0f}{per_cpu_s:>16,.0f}")
+        print_rates(json.loads(ray.stdout.splitlines()[-1]))
 
 
 if __name__ == "__main__":
