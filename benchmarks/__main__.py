@@ -20,6 +20,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "urgent": ([], "queueing delay of urgent messages under bulk load"),
     "encryption": (["1"], "encryption overhead"),
     "consensus": ([], "writes and reads of the replicated log"),
+    "consensus.leases": (["1000", "5"], "CPU time of the leader while 1,000 nodes renew their leases"),
     "variables": (["1"], "shared variables in Redis vs. plain redis-py"),
     "gossip": ([], "gossip convergence, idle traffic and failure detection"),
     "scale": (["10", "100"], "bytes and CPU per node in simulated meshes with models, leases and churn"),
