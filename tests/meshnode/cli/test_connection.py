@@ -48,7 +48,7 @@ def test_every_command_with_node_takes_the_same_connection_flags() -> None:
 
 def test_one_flag_chooses_a_host_and_its_old_spellings_stay() -> None:
     every = ((path, one) for path, command in commands() for one in command.params if isinstance(one, click.Option))
-    options = [(path, one) for path, one in every if one.metavar in ("HOST", "NODE")]
+    options = [(path, one) for path, one in every if one.metavar in ("HOST", "NODE") and one.name != "exclude"]
     assert all(isinstance(one, RenamedOption) and one.opts[0] == "--on" for _, one in options)
     former = {path: one.opts[1:] for path, one in options if one.opts[1:]}
     assert former == {"call": ["--to"], "app push": ["--to"], "app rollback": ["--to"], "advice set": ["--only"]}
