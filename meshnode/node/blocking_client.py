@@ -289,7 +289,7 @@ class BlockingMesh:
             self._shared_cache.close()
         config = self._node.config
         cache: SharedCache = self._dspy("cache_setup").SharedCache(
-            self._node.mesh, self._submit, loop_thread=self._thread, timeout_s=config.lm_cache_timeout_s
+            self._node.mesh, self._submit, loop_thread=self._loop.thread, timeout_s=config.lm_cache_timeout_s
         )
         self._shared_cache = cache
         return cache

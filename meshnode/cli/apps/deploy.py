@@ -125,7 +125,7 @@ def local_secrets(node: MeshConnection, *, dry_run: bool) -> ConfiguredSecrets:
     for file in filter(None, (find_file(None), os.environ.get("MESHNODE_MODELS_FILE"))):
         secrets.add_toml(Path(str(file)))
     saved = load_saved_mesh()
-    for key_file in filter(None, (node.key_file, saved and saved.key_file)):
+    for key_file in filter(None, (node.key_file, None if saved is None else saved.key_file)):
         secrets.add_file(key_file)
     senders = set() if dry_run else {node.any_node()}
     for one in {*senders, *running()}:
