@@ -18,6 +18,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "channels": (["1"], "real_time latency and bulk throughput vs. plain pyzmq"),
     "isolation": (["--quick"], "effect of flooding one channel on the others"),
     "urgent": ([], "queueing delay of urgent messages under bulk load"),
+    "live": (["10"], "time until another node shows a change vs. a gossip event"),
     "encryption": (["1"], "encryption overhead"),
     "consensus": ([], "writes and reads of the replicated log"),
     "consensus.leases": (["1000", "5"], "CPU time of the leader while 1,000 nodes renew their leases"),
