@@ -19,6 +19,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.e2e.live_mesh import LiveMesh, live_mesh
+from tests.support.waiting import until
 
 TARGET_S = 0.1
 BASELINE = "gossip event (baseline)"
@@ -43,7 +44,7 @@ async def measure(mesh: LiveMesh, rounds: int) -> dict[str, list[float]]:
     shared, direct = mesh.viewer.live.subscribe("n"), mesh.viewer.live.subscribe("n", node="worker")
     mesh.worker.live.publish("n", 0)
     mesh.open_dashboard()
-    await asyncio.sleep(1.5)
+    await until(lambda: shared.latest() and direct.latest() and mesh.dashboard, "the subscriptions")
 
     async def app_value(number: int) -> None:
         mesh.worker.events.send("n", number)
