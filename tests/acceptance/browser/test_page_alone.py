@@ -12,6 +12,7 @@ from tests.acceptance.browser.test_page import browser, complaints, page  # noqa
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
+ON_ALPHA = {"node_id": "alpha", "kind": "evaluation", "node_count": 1}
 OFFER = {
     "model": "small",
     "node_id": "alpha",
@@ -127,7 +128,7 @@ def test_evaluation_links_to_its_run_if_stored(
     evaluations = [{**done, "number": i, "program": name, "run": name} for i, name in enumerate(runs)]
     evaluations[-1]["run"] = None
     stored = [listed_run(name, node=node, standing="running") for name, node in runs.items() if node]
-    sections = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1, evaluations=evaluations)}
+    sections = {"members": [member("alpha")], "evaluations": [{**ON_ALPHA, **one} for one in evaluations]}
     show(page, sections, {"/data/runs": stored})
     link = page.locator("#evaluations").get_by_role("link")
     expect(link).to_have_text(["here", "there"])
@@ -204,7 +205,8 @@ def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noq
     sections = {
         "members": [member("alpha")],
         "models": [OFFER],
-        "node:alpha": node_status("alpha", 1, evaluations=evaluations),
+        "node:alpha": node_status("alpha", 1),
+        "evaluations": [{**ON_ALPHA, **one} for one in evaluations],
     }
     show(page, sections, {"/models/spent": [spent], "/models/limits": {"limits": [limit], "waiting": {}}})
     expect(page.locator("#cost-rows tr")).to_have_count(1)
