@@ -121,6 +121,6 @@ def http_query(node: LocalNode, path: str, params: Mapping[str, str]) -> bytes:
 
 
 def _index(text: str) -> int:
-    if not text.isdecimal() or len(text) > 18:
+    if not text.isdecimal() or len(text) > 19 or int(text) > MAX_INDEX:
         raise InvalidInput(f"{text[:40]!r} is not a row index; give an integer from 0")
     return int(text)

@@ -176,7 +176,7 @@ async def test_a_fatal_node_error_propagates(meshnode: CommandLine) -> None:
 
     node: Any = Failing()
     with pytest.raises(MeshError, match="this node's identity"):
-        await serve._run(node, asyncio.Event())
+        await serve._run(node, None, asyncio.Event())
     assert not list((meshnode.directory / "run" / "nodes").iterdir())
 
 
