@@ -71,7 +71,7 @@ class JobHandle(RunHandle):
             yield text
 
     async def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
-        """Write the job's new and changed files into a folder, without overwriting any. Returns where each one is."""
+        """Write the job's new and changed files into a folder, and return their paths. Older files are renamed."""
         await self._wait_until_stopped()
         return await download(self.stored, Path(folder))
 

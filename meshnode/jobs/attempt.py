@@ -34,13 +34,14 @@ class ReplayReport(msgspec.Struct):
     """How much of the earlier work an attempt reused.
 
     recorded: responses stored before it began. replayed: those that it asked for again. requested: new responses.
-    has_diverged: it sent other requests than the earlier attempts did.
+    has_diverged: it sent other requests than the earlier attempts did. failed: requests that ended in an error.
     """
 
     recorded: int = 0
     replayed: int = 0
     requested: int = 0
     has_diverged: bool = False
+    failed: int = 0
 
 
 class AttemptGateway(Protocol):

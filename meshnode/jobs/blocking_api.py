@@ -55,5 +55,5 @@ class BlockingJobHandle(BlockingRunHandle):
         return iter(lambda: self._run(next_piece()), "")
 
     def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
-        """Write the job's new and changed files into a folder, without overwriting any. Returns where each one is."""
+        """Write the job's new and changed files into a folder, and return their paths. Older files are renamed."""
         return self._run(self._handle.download(folder))

@@ -46,8 +46,8 @@ def changed_files(folder: Path, submitted: Project) -> tuple[Project, int]:
 def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Path, run_id: str) -> dict[str, Path]:
     """Write result files into a folder, and return where each one is. Raises InvalidInput or StorageError.
 
-    content: their contents, concatenated. Nothing is overwritten: if another file has the name, the result gets the
-    run's id before its extension.
+    content: their contents, concatenated. Nothing is lost: a different file of the same name is renamed first; see
+    `backup_name`.
     """
     chunks, rest, saved = iter(content), memoryview(b""), {}
     for file in files:
@@ -70,19 +70,18 @@ def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Pa
     return saved
 
 
+def backup_name(target: Path, run_id: str, attempt: int = 1) -> Path:
+    """Return the name that a file gets when it makes way for a result of this job."""
+    return target.with_stem(f"{target.stem}.before-{run_id}" + (f"-{attempt}" if attempt > 1 else ""))
+
+
 def _place(written: Path, target: Path, run_id: str, digest: bytes) -> Path:
-    """Move a file to the first free name, unless an earlier name has the same content."""
-    for attempt in itertools.count():
-        mark = f".{run_id}" + (f"-{attempt}" if attempt > 1 else "")
-        name = target.with_stem(target.stem + mark) if attempt else target
-        try:
-            name.touch(exist_ok=False)
-        except FileExistsError:
-            if name.is_file() and _digest(name) == digest:
-                return name
-        else:
-            return written.replace(name)
-    raise AssertionError("unreachable")
+    if os.path.lexists(target):
+        if target.is_file() and _digest(target) == digest:
+            return target
+        names = (backup_name(target, run_id, attempt) for attempt in itertools.count(1))
+        target.rename(next(name for name in names if not os.path.lexists(name)))
+    return written.replace(target)
 
 
 def _relative_path(path: str) -> PurePosixPath:

@@ -36,19 +36,19 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
         packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
     stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
 
-    async def execute(temporary: Node) -> tuple[dict[str, object], Path, dict[str, Path], MeshError | None]:
+    async def execute(temporary: Node) -> tuple[dict[str, object], dict[str, Path], MeshError | None]:
         with _stop_on_ctrl_c(stop):
             job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream), stop)
             folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
             result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
-            return result, folder, await download(job, folder), error
+            return result, await download(job, folder), error
 
-    result, folder, saved, error = run_on_temporary_node(config, execute)
+    result, saved, error = run_on_temporary_node(config, execute)
     outcome = {"status": "done", "reason": ""} if error is None else {"status": "failed", "reason": str(error)}
     if is_interrupted := error is not None and stop.is_set():
         outcome["status"] = "cancelled"
     advice = f"keep its responses with `meshnode submit --here --reuse {result['run']} …`"
-    finish_job(result | outcome, folder, saved, advice, as_json=as_json, code=130 if is_interrupted else None)
+    finish_job(result | outcome, saved, advice, as_json=as_json, code=130 if is_interrupted else None)
 
 
 @contextmanager

@@ -101,12 +101,11 @@ def wait_for_job(
         "paused": f"continue with `meshnode runs resume {run}`, and --budget-usd for a new total",
     }.get(status["status"], "")
     outcome = {"status": status["status"], "reason": status["reason"], "spent_usd": status["spent_usd"]}
-    finish_job(result | outcome, out, saved, advice, as_json=as_json)
+    finish_job(result | outcome, saved, advice, as_json=as_json)
 
 
 def finish_job(
     result: dict[str, Any],
-    out: Path | None,
     saved: Mapping[str, Path] | None,
     advice: str,
     *,
@@ -114,14 +113,20 @@ def finish_job(
     code: int | None = None,
 ) -> None:
     """Print a job's result, and exit with `code`, or else its command's code, or 1 if the command did not end."""
-    for path, target in (saved or {}).items():
-        if out is not None and target != out / path:
-            print_status(f"{out / path} exists with other content, so the job's file is {target}")
+    from meshnode.jobs.files import backup_name
+
+    for target in (saved or {}).values():
+        if (backup := backup_name(target, result["run"])).exists():
+            print_status(f"the earlier {target} is kept as {backup.name}")
     if as_json:
         files = [one | ({"saved": str(saved[one["path"]])} if saved else {}) for one in result["files"]]
         print_json(result | {"files": files})
     else:
         _print_result(result, saved)
+    if failed := result["replay"].get("failed"):
+        print_status(
+            f"warning: {failed:,} of the job's model requests failed; `meshnode logs {result['run']}` may say why"
+        )
     if result["status"] != "done":
         reason = f": {result['reason']}" if result["reason"] else ""
         print_status(f"error: job {result['run']} {result['status']}{reason}{'; ' if advice else ''}{advice}")

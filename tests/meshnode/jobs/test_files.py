@@ -1,4 +1,4 @@
-"""Results are the new and changed files, and saving them overwrites nothing."""
+"""Results are the new and changed files, and saving them loses nothing."""
 
 import hashlib
 
@@ -34,9 +34,10 @@ def test_saving_keeps_other_files_and_can_be_repeated(tmp_path):
     listed = [entry("a/empty", b""), entry("best.json", b"{}"), entry("link", b"abc")]
     for _ in range(2):
         saved = files.save_files(listed, [b"{", b"}ab", b"c"], tmp_path, "RUN")
-        assert [path.name for path in saved.values()] == ["empty", "best.RUN.json", "link.RUN"]
+        assert [path.name for path in saved.values()] == ["empty", "best.json", "link"]
     contents = {path.name: path.read_text() for path in tmp_path.rglob("*") if path.is_file()}
-    assert contents == {"best.json": "mine", "best.RUN.json": "{}", "empty": "", "link.RUN": "abc"}
+    assert contents == {"best.before-RUN.json": "mine", "best.json": "{}", "empty": "", "link": "abc"}
+    assert (tmp_path / "link.before-RUN").is_symlink()
 
 
 @pytest.mark.parametrize("path", ["../outside", "a/../../outside", "/outside", ""])

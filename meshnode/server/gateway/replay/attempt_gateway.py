@@ -314,6 +314,8 @@ class _AttemptGateway:
         elif flight.has_begun and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
             self._interrupt(Unreachable(f"a streamed response broke off: {error}"))
             return
+        else:
+            self.report.failed += 1
         flight.finish(outcome)
 
     def _count_new_response(self, call: Call) -> None:

@@ -209,6 +209,7 @@ async def test_an_error_that_the_request_causes_reaches_the_script_and_is_not_re
         assert (await chat(gateway, "poison")).status_code == status
         assert (await chat(gateway, model="smal")).status_code == 404
     assert [row.error is not None for row in await job.rows()] == [False, True, True]
+    assert gateway.report.failed == 2
     job.server.answer_by(sample)
     async with job.attempt() as gateway:
         assert (await chat(gateway, "poison")).status_code == 200
