@@ -15,6 +15,7 @@ from functools import partial
 
 import meshnode
 from channels.channel_set import ChannelSet
+from channels.router import Router
 from channels.spec import CHANNELS
 from consensus.machines.formats import NEWEST
 from meshnode.cluster.membership.live_slots import LiveSlots
@@ -39,7 +40,7 @@ from tests.simulation.scale.loop import METER, Meter
 from tests.simulation.scale.transport import (
     GossipSocket,
     Lan,
-    MeteredRouter,
+    MeteredReceiver,
     MeteredWire,
     OnDemandChannel,
 )
@@ -107,8 +108,8 @@ class Node:
             address = f"tcp://{self.host}:{PORT + spec.port_offset}"
             wire = MeteredWire(lan.links, self.node_id, spec.name, address, self.meter)
             handle, left = self.dispatch.handle, self.dispatch.left
-            router = MeteredRouter(self.node_id, spec, wire, handle, epoch=epoch, make_error=from_fault, left=left)
-            wire.receiver, router.wire = router, wire
+            router = Router(self.node_id, spec, wire, handle, epoch=epoch, make_error=from_fault, left=left)
+            wire.receiver = MeteredReceiver(wire, router)
             routers[spec.name] = OnDemandChannel(router, self._register)
         channels = ChannelSet(self.node_id, routers)
         self.dispatch.attach(channels)
@@ -211,6 +212,8 @@ class Node:
         self._supervisor.start("own models", self.models.run_advertiser)
 
     async def _run_task(self, _task: RunTask, _caller: Caller) -> TaskReply:
+        if METER.get() is not self.meter:
+            self.failures.append(AssertionError("a task is charged to another node"))
         if self.busy >= 2 * SLOTS or self.models.advertiser.is_leaving:
             raise Overloaded("no free slot", retry_after_s=0.1)
         in_line = max(0, self.busy - SLOTS + 1)

@@ -128,24 +128,27 @@ class MeteredWire(memory.MemoryWire):
         self._loop.call_later(Timing().heartbeat_s, beat)
 
 
-class MeteredRouter(Router):
-    """The production router. It charges the work for what arrives to its own node."""
+class MeteredReceiver:
+    """Passes a wire's events to its router, and charges the work to the receiving node."""
 
-    wire: MeteredWire
+    def __init__(self, wire: MeteredWire, router: Router) -> None:
+        self._wire = wire
+        self._router = router
+        self.on_drained = router.on_drained
 
     def on_up(self, path: Path) -> None:
-        METER.set(self.wire.meter)
-        self.wire.count(LINK_BYTES)
-        self.wire.count_heartbeats(path)
-        super().on_up(path)
+        METER.set(self._wire.meter)
+        self._wire.count(LINK_BYTES)
+        self._wire.count_heartbeats(path)
+        self._router.on_up(path)
 
     def on_down(self, path: Path, why: str) -> None:
-        METER.set(self.wire.meter)
-        super().on_down(path, why)
+        METER.set(self._wire.meter)
+        self._router.on_down(path, why)
 
     def on_packet(self, *packet: Any) -> None:
-        METER.set(self.wire.meter)
-        super().on_packet(*packet)
+        METER.set(self._wire.meter)
+        self._router.on_packet(*packet)
 
 
 class OnDemandChannel:
