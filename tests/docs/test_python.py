@@ -64,8 +64,10 @@ def test_names_within_text_exist_and_the_reference_has_all() -> None:
         (page.name, name, attribute)
         for page in PAGES
         for piece in code(page)
-        if piece.text not in AUDIT_ACTIONS
-        for name, attribute in re.findall(r"(?<![\w./-])(node|mesh|app)\.(?!py\b|key\b)([A-Za-z]\w*)", piece.text)
+        if piece.text not in AUDIT_ACTIONS and page.name != "channels.md"  # it names messages, such as `mesh.task`
+        for name, attribute in re.findall(
+            r"(?<![\w./-])(node|mesh|app)\.(?!(?:py|key|log|json|toml|example)\b)([A-Za-z]\w*)", piece.text
+        )
     }
     assert [each for each in sorted(named) if each[2] not in known[each[1]]] == []
     (reference,) = (page for page in PAGES if page.name == "python.md")

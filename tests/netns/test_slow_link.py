@@ -19,7 +19,7 @@ def test_a_large_example_and_its_result_cross_one_megabit(tmp_path: Path) -> Non
     dataset = tmp_path / "dev.jsonl"
     dataset.write_text(json.dumps({"picture": picture, "answer": str(len(picture))}))
     with in_lab(tmp_path, "lan", ("a", "b")) as lab:
-        lab.start("a", options=("--app", "tests.netns.picture_app:app", "--workers", "0"))
+        lab.start("a", options=("--app", "tests.netns.picture_app:app"))
         lab.wait_started("a")
         for host in lab.names:
             shape = ["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", "1mbit", "burst", "16kb"]

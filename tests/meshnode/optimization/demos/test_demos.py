@@ -59,12 +59,11 @@ def _decided(node: meshnode.Node, round_id: str) -> RoundState | None:
     return state if state is not None and state.phase == "decided" else None
 
 
-async def start(nodes: Nodes, count: int, folder: Path | None = None) -> list[meshnode.Node]:
+async def start(nodes: Nodes, count: int, folder: Path | None = None, **settings) -> list[meshnode.Node]:
     for number in range(1, count + 1):
         data_dir = folder / f"n{number}" if folder is not None else None
-        await nodes.start(
-            f"n{number}", data_dir=data_dir, app=load_app("tests.meshnode.optimization.demos.app:app"), workers=1
-        )
+        app = load_app("tests.meshnode.optimization.demos.app:app")
+        await nodes.start(f"n{number}", data_dir=data_dir, app=app, workers=1, **settings)
     started = list(nodes.running.values())
     for node in started:
         await until(partial(_programs_are_known, node, count), f"{count} nodes with the program at {node.name}")

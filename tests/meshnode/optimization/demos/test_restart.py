@@ -23,6 +23,7 @@ from tests.support.waiting import until
 
 APP = "tests.meshnode.optimization.demos.app:app"
 DEADLINE_S = 240.0  # reached on failure only
+PROFILE = "lan"  # with "local", a busy machine makes validators look dead, and a second round begins
 
 
 def signed_in(data_dir: Path) -> SignedMessages:
@@ -40,7 +41,7 @@ def check_consistent(ballots: list[Persist]) -> None:
 
 
 async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nodes, tmp_path: Path) -> None:
-    one, two, three, dying = await start(nodes, 4, tmp_path)
+    one, two, three, dying = await start(nodes, 4, tmp_path, gossip_profile=PROFILE)
     is_back = asyncio.Event()
 
     class Waiting(Validator):
@@ -56,7 +57,7 @@ async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nod
         await until(lambda: any(state.commitments for state in one.mesh.state.machine.rounds), "its scores")
         await nodes.crash(dying.name)
         before = signed_in(tmp_path / "n4")
-        await nodes.start("n4", data_dir=tmp_path / "n4", app=load_app(APP), workers=1)
+        await nodes.start("n4", data_dir=tmp_path / "n4", app=load_app(APP), workers=1, gossip_profile=PROFILE)
         is_back.set()
         chosen = await selection
     finally:
@@ -89,7 +90,7 @@ class Dying(Validator):
 
 async def test_validator_killed_between_signing_and_sending_reuses_its_vote(nodes: Nodes, tmp_path: Path) -> None:
     Dying.signed.clear()
-    one, _, silent, dying = await start(nodes, 4, tmp_path)
+    one, _, silent, dying = await start(nodes, 4, tmp_path, gossip_profile=PROFILE)
     silent.demos.make, dying.demos.make = Mute, Dying
     selection = asyncio.get_running_loop().create_task(
         one.demos.select("colour", examples(12), k=2, deadline_s=DEADLINE_S)
@@ -100,7 +101,7 @@ async def test_validator_killed_between_signing_and_sending_reuses_its_vote(node
         await nodes.crash(dying.name)
         before = signed_in(tmp_path / "n4")
         assert before.ballots
-        again = await nodes.start("n4", data_dir=tmp_path / "n4", app=load_app(APP), workers=1)
+        again = await nodes.start("n4", data_dir=tmp_path / "n4", app=load_app(APP), workers=1, gossip_profile=PROFILE)
         assert again.node_id == dying.node_id
         chosen = await selection
     finally:
