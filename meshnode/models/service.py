@@ -318,6 +318,7 @@ class Models:
         if settings is not None and model not in self._endpoints and len(self._opened_at) < MAX_OPENED:
             self._endpoints |= self._build_endpoints({model: settings})
             self._opened_at[model] = time.monotonic()
+            self.advertiser.include(model)
             self._changed()
         return [self._endpoints[model].offer()] if model in self._endpoints and not self.advertiser.is_leaving else []
 

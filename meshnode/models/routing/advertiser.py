@@ -61,7 +61,7 @@ class Advertiser:
         self._offers = offers
         self._changed = asyncio.Event()
         self._due: dict[Change, float] = {}  # loop time at which each pending kind of change is sent
-        self._unsent: set[str] = set()  # models that are in the first digest, but not yet gossiped
+        self._unsent: set[str] = set()  # models that are in the digest, but not yet gossiped
         self._withdrawn: dict[str, Offer] = {}  # repeated for earlier releases
         self._digest = ""
         self.advertised: dict[str, Offer] = {}
@@ -76,6 +76,13 @@ class Advertiser:
         self.advertised = self._current()
         self._unsent = set(self.advertised)
         self._publish_digest()
+
+    def include(self, model: str) -> None:
+        """Add a model to the digest now. A peer that is told of it directly would otherwise drop it in a repair."""
+        if (offer := self._current().get(model)) is not None:
+            self.advertised[model] = offer
+            self._unsent.add(model)
+            self._publish_digest()
 
     async def run(self, maintain: Callable[[], None] = lambda: None) -> None:
         """Advertise changes until cancelled. `maintain` is called before each comparison."""

@@ -11,6 +11,7 @@ from meshnode.core.config.models import checked, settings_of
 from meshnode.errors import ConfigError, MeshError, UnknownMethod
 from meshnode.evaluation.pinning import require_model
 from meshnode.models import service
+from meshnode.models.routing.advertisements import GetOffers
 from tests.meshnode.models.stub import Stub, completion, whole
 from tests.meshnode.nodes import Nodes
 from tests.meshnode.server.gateway.vendors import vendor_response
@@ -87,3 +88,10 @@ def test_invalid_vendor_settings_are_rejected() -> None:
         Config(providers=["antropic"])
     with pytest.raises(ConfigError, match="one model"):
         checked("openai/*", {"budget_usd": 5})
+
+
+async def test_a_repair_keeps_a_model_that_was_just_opened(nodes: Nodes, vendor: Stub) -> None:
+    host, caller = await nodes.start("a", providers=["openai"]), await nodes.start("b")
+    await caller.models.chat("gpt-4o-mini", "hi")
+    (own,) = await caller.mesh.request(host.node_id, GetOffers([]))
+    assert "gpt-4o-mini" in {offer.model for offer in own.offers}
