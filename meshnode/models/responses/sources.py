@@ -193,7 +193,7 @@ class Pump:
         stream = self._stream
         failure: Exception | None = RemoteError("the connection to the model was closed", code="broken_off")
         try:
-            while True:
+            while source.is_open:
                 chunk = await stream.__anext__()
                 if not source.feed(chunk):
                     self._resumed.clear()

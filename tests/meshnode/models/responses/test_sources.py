@@ -49,6 +49,7 @@ class Endless:
         self.sent, self.is_closed = 0, False
 
     async def __anext__(self) -> bytes:
+        assert self.sent < 10 * PAUSE_BYTES
         self.sent += 1024
         return bytes(1024)
 
@@ -67,3 +68,4 @@ async def test_a_pump_pauses_for_its_reader_and_ends_with_it(is_dropped: bool) -
     else:
         await source.aclose()
     await until(lambda: stream.is_closed)
+    assert stream.sent < 4 * PAUSE_BYTES
