@@ -200,7 +200,8 @@ def test_controller_decision_logic_is_pure() -> None:
 
 def test_code_above_the_facade_imports_no_node_internals() -> None:
     above = modules(*(f"meshnode/{package}" for package in ABOVE))
-    allowed = ("channels.text", "meshnode.workers.deploy")  # string helpers; the API behind the deployment routes
+    # String and random number helpers, and the API behind the deployment routes.
+    allowed = ("channels.text", "channels.rng", "meshnode.workers.deploy")
     used = offenders(above, "channels", *INSIDE)
     assert {path: found for path, names in used.items() if (found := names - under(names, allowed))} == {}
 

@@ -63,12 +63,12 @@ async def test_mesh_wide_commands_use_any_local_node(meshnode: CommandLine, node
 async def test_calling_an_ecosystem_needs_no_node_flag(
     meshnode: CommandLine, node: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def look() -> list[dict[str, str]]:
+    async def status() -> list[dict[str, str]]:
         return [{"role": "echo.coordinator"}]
 
     with registered({**node.ready, "name": "node-b", "node_id": "bb"}, TOKEN):
         assert "2 nodes match" in (await meshnode.run("call", "echo", "7")).error
-        monkeypatch.setattr(node.ecosystems, "look", look)
+        monkeypatch.setattr(node.ecosystems, "status", status)
         assert (await meshnode.run("call", "echo", "7")).json == 7
         mistyped = (await meshnode.run("call", "ecko", "7")).error
         assert "no ecosystem 'ecko' runs in this mesh; available: echo; for a handler of that name, 2 nodes" in mistyped

@@ -69,7 +69,7 @@ async def test_an_unused_founder_restarts_into_its_former_mesh(
     settings |= {"data_dir": tmp_path / "data" if has_directory else None, "ready_file": ready}
     limits = {"user": {"alice": {"budget_usd": 1}}}
     config = meshnode.Config(name="a", workers=0, gossip_profile="local", limits=limits, **settings)
-    serving = asyncio.ensure_future(serve._serve(config))
+    serving = asyncio.ensure_future(serve._serve(config, None))
     try:
         await until(lambda: serving.done() or (ready.exists() and b.mesh_id in ready.read_text()), "the rejoin")
         assert not serving.done()

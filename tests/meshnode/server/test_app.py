@@ -72,7 +72,7 @@ async def test_every_route_without_a_token_reads_or_is_refused(
             endless = path.endswith(("/watch", "/events", "/tap"))  # read only their first chunk
             async with client.stream(method, path, params={"text": "x"} if "search" in path else None) as response:
                 text = await first_chunk(response) if endless else (await response.aread()).decode()
-            if path in ("/models/keys", "/backup"):
+            if path in ("/models/keys", "/backup", "/invitations", "/members/{member}/{report}"):
                 assert response.status_code == 401
             elif method in ("GET", "HEAD"):
                 assert response.status_code == 200, (method, path)
