@@ -40,7 +40,9 @@ def port_conflict_hint(local_nodes: Iterable[LocalNode]) -> str:
 
 def reject_http_seeds(seeds: Iterable[str], local_nodes: Iterable[LocalNode]) -> None:
     """Raise ConfigError if a seed is a local node's HTTP address, because joining would only time out."""
-    pages = {node.http: node for node in local_nodes}
+    nodes = list(local_nodes)
+    gossip = {node.gossip for node in nodes}  # with free ports, one node's UDP port can equal another's TCP port
+    pages = {node.http: node for node in nodes if node.http not in gossip}
     for seed in seeds:
         if (node := pages.get(seed)) is not None:
             raise ConfigError(f"{seed} is the address of {node.name}'s dashboard; join it with --seed {node.gossip}")
