@@ -4,6 +4,9 @@ Each member's record has a digest of its offers (`advertiser`), and membership g
 is stale here while the offers held for it have another digest. If gossip does not resolve that, this node requests the
 offers of all stale members from one of them. Its own are authoritative; the others' are accepted if their digests
 match. So every request makes progress, and after a mass join or a partition a few requests repair everything.
+
+Offers can also arrive for a node that is no live member: ahead of its record, or after it departed before this node
+joined. No membership change would remove the latter, so such offers are dropped unless the record follows soon.
 """
 
 from __future__ import annotations
@@ -115,8 +118,13 @@ class PeerOffers:
                 await self._has_stale.wait()
             began = clock()
             await asyncio.sleep(REPAIR_DELAY_S + chance.uniform(1, 3) * REPAIR_DELAY_S_PER_MEMBER * len(self.names))
-            if overdue := [node_id for node_id, since in self._stale.items() if since <= began]:
-                await self._fetch(chance.choice(overdue), list(self._stale), FETCH_TIMEOUT_S)
+            overdue = [node_id for node_id, since in self._stale.items() if since <= began]
+            for node_id in overdue:
+                if node_id not in self._members:
+                    self.endpoints.forget(node_id)
+                    self._compare(node_id)
+            if sources := [node_id for node_id in overdue if node_id in self._members]:
+                await self._fetch(chance.choice(sources), list(self._stale), FETCH_TIMEOUT_S)
 
     def _update(self, member: Member, *, is_new: bool) -> None:
         node_id = member.node_id
@@ -146,9 +154,9 @@ class PeerOffers:
         return "" if member is None else member.offers_digest
 
     def _compare(self, node_id: str) -> None:
-        """Note whether a member is stale."""
-        expected = self._expected_digest(node_id)
-        if expected and expected != digest_of(self.endpoints.of_node(node_id)):
+        """Note whether the offers held for a node are stale."""
+        held, expected = self.endpoints.of_node(node_id), self._expected_digest(node_id)
+        if expected != digest_of(held) if expected else held and node_id not in self._members:
             if node_id not in self._stale:
                 self._stale[node_id] = asyncio.get_running_loop().time()
                 self._recent.append(node_id)

@@ -75,6 +75,21 @@ def test_a_late_event_revives_a_withdrawn_model_only_briefly():
     in_world(5, 1, scenario)
 
 
+@pytest.mark.parametrize("is_graceful", [True, False])
+def test_a_new_node_drops_the_offers_of_a_node_that_departed_before_it_joined(is_graceful):
+    async def scenario(world):
+        origin = world.nodes[1]
+        (late,) = pack_offers([origin.models.advertiser.advertised["shared"]])
+        await world.stop(origin, is_graceful=is_graceful)
+        await world.heal()
+        node = await world.join()
+        await asyncio.sleep(1)
+        node.models.peer_offers.on_advertisement(origin.node_id, late)
+        assert await world.until(partial(world.knows_offers, node), "the repair") <= 3
+
+    in_world(6, 1, scenario)
+
+
 @pytest.mark.parametrize("seconds", [2, 25])  # shorter and longer than failure detection
 def test_both_sides_of_a_partition_learn_what_changed_meanwhile(seconds):
     async def scenario(world):
