@@ -7,6 +7,9 @@ import contextlib
 import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any
+from unittest.mock import patch
+
+from channels import timer_alignment
 
 
 class Busy(AssertionError):
@@ -44,6 +47,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         raise AssertionError(f"{func}: threads cannot run in virtual time")
 
 
+@patch.object(timer_alignment, "_PHASE_S", 0.0)  # it is random in each process, so a seed would not replay
 def run(loop: VirtualLoop, work: Coroutine[Any, Any, None]) -> None:
     """Like `asyncio.run`; cancel the remaining tasks after completion or livelock. Fail if a callback raised."""
     errors: list[BaseException] = []

@@ -13,6 +13,7 @@ import itertools
 import logging
 import math
 import random
+import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -241,6 +242,17 @@ class World:
         await asyncio.gather(*(node.do(node.crash) for node in self.nodes))
 
 
+def _imported_as(clocks: dict[Callable[[], float], Callable[[], float]]) -> contextlib.ExitStack:
+    """Replace the clocks that our modules have imported by name."""
+    stack = contextlib.ExitStack()
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] in ("meshnode", "channels", "consensus"):
+            for real, virtual in clocks.items():
+                if vars(module).get(real.__name__) is real:
+                    stack.enter_context(patch.object(module, real.__name__, virtual))
+    return stack
+
+
 @contextlib.contextmanager
 def _virtual(loop: MeteredLoop, seed: int) -> Iterator[None]:
     """Put all clocks on the loop's, and seed the shared RNG."""
@@ -249,10 +261,10 @@ def _virtual(loop: MeteredLoop, seed: int) -> Iterator[None]:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     thresholds = gc.get_threshold()
     gc.set_threshold(thresholds[0], thresholds[1], 1 << 30)  # a full collection would visit the tables of all nodes
+    clocks = {time.monotonic: loop.time, time.time: lambda: EPOCH_S + loop.time()}
     with (
-        patch.multiple(
-            time, monotonic=loop.time, time=lambda: EPOCH_S + loop.time(), time_ns=lambda: int(time.time() * 1e9)
-        ),
+        _imported_as(clocks),
+        patch.multiple(time, monotonic=loop.time, time=clocks[time.time], time_ns=lambda: int(time.time() * 1e9)),
         # Watches are notified in the order of a set, which must not depend on their addresses.
         patch.object(MemberWatch, "__hash__", lambda watch: vars(watch).setdefault("hash", next(numbers))),
         patch.object(replica, "_clock", loop.time),
