@@ -124,7 +124,9 @@ async def test_a_lost_copy_of_a_finished_run_is_replaced_and_pruning_removes_all
     assert not await lab.nodes["a"].detached.list()
 
 
-async def test_pause_resume_retry_and_cancel(lab: Lab) -> None:
+async def test_pause_resume_retry_and_cancel(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("PAUSE_GRACE_S", "CANCEL_GRACE_S"):  # the rows in flight wait for the gate
+        monkeypatch.setattr(ownership, name, 0.5)
     node = await lab.start("a")
     lab.errors[3] = ValueError("a bug")
     run = await node.detached.evaluate("echo", EXAMPLES)
@@ -150,8 +152,9 @@ async def test_pause_resume_retry_and_cancel(lab: Lab) -> None:
     assert [(one.status, one.done) for one in await node.detached.list()] == [("cancelled", 0), ("done", 40)]
 
 
-async def test_an_optimisation_survives_its_owner(lab: Lab) -> None:
-    owner = await lab.start("a", "b", "c")
+async def test_an_optimisation_survives_its_owner(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ownership, "TAKEOVER_S", 60.0)  # a stall must not move the run before its owner stops
+    owner = await lab.start("a", "b", "c", gossip_profile="lan")
     options = {"budget": 3, "train": EXAMPLES[:4], "instructions": ["x", "y"], "variables": {"k": Range(1, 9)}}
     options["test"] = [{**example, "copy": 1} for example in EXAMPLES[:10]]
     await owner.detached.optimize("echo", EXAMPLES, **options)
