@@ -68,7 +68,11 @@ docs: .make/docs/.ready  ## the documentation site, in build/docs/site; fails on
 # Simulations, one per line. `make test` runs a few seeds of each; `make seeds` runs SEEDS.
 SEEDED := tests/simulation/raft/test_seeds.py
 SEEDED += tests/simulation/raft/test_rollback.py
+SEEDED += tests/simulation/raft/test_slow.py
 SEEDED += tests/simulation/replication/test_services.py
+SEEDED += tests/simulation/replication/test_slow.py
+SEEDED += tests/simulation/live/test_protocol.py
+SEEDED += tests/simulation/controllers/test_week.py
 SEEDED += tests/simulation/bft/test_simulation.py
 SEEDED += tests/simulation/bft/test_selection.py
 SEEDED += tests/simulation/ledger/test_limits.py
@@ -80,7 +84,7 @@ SEEDED += tests/simulation/routing/test_failover.py
 SEEDED += tests/simulation/scale/test_scale.py
 SEEDS ?= 2000
 
-seeds: $(READY)  ## the simulations over many more seeds, on 2 cores in a few minutes
+seeds: $(READY)  ## the simulations over many more seeds, on 2 cores in about 20 minutes
 	SEEDS=$(SEEDS) $(BIN)/python -m pytest -q -n 2 --dist load $(SEEDED)
 
 lint: ruff mypy

@@ -1,4 +1,4 @@
-"""Error reporting of examples.llama. Serving is tested in tests/meshnode/server/gateway/test_real_model.py."""
+"""Error reporting of examples.llama. Serving is tested in tests/acceptance/test_real_model.py."""
 
 from __future__ import annotations
 
