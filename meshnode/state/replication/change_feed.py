@@ -34,7 +34,8 @@ SNAPSHOT_PART_BYTES = 64 << 10
 BEAT_S = 1.0
 PAUSE_S = 0.003  # minimum interval between parts, to batch commands under load
 OWN_PAUSE_S = 0.025  # the same for a follower that applies its own writes
-PARTS_PER_S = 2000  # for all followers together: about a tenth of a core
+PARTS_PER_S = 1000  # for all followers together: about a tenth of a core
+SHARED_WAKEUP_S = 0.02  # longer pauses end on a multiple of this, since a wake-up costs more than a part
 _TIMER_S = 0.001  # an event loop's timer may fire this much early
 
 _decode_reached = msgspec.msgpack.Decoder(FollowerPosition).decode
@@ -191,7 +192,7 @@ class ChangeFeed:
                     yield FeedPart(index, leader, replicas=sent_replicas)
                 elif self.applied_index > index or leader != sent_leader:
                     is_urgent = progress.awaited > index or self.applied_index - index >= COMMANDS_PER_PART
-                    left_s = sent_at + self._pause_s(progress, now) - now
+                    left_s = self._next_part_at(progress, sent_at, now) - now
                     if left_s > _TIMER_S and not is_urgent:
                         await self._sleep(progress, left_s)
                         continue
@@ -210,10 +211,12 @@ class ChangeFeed:
                 if not streams:
                     del self._followers[peer]
 
-    def _pause_s(self, follower: _Follower, now: float) -> float:
-        """Return the minimum interval between two parts for a follower."""
+    def _next_part_at(self, follower: _Follower, sent_at: float, now: float) -> float:
+        """Return the earliest time for a follower's next part."""
         is_ahead = now - follower.reported_at < 2 * OWN_PAUSE_S
-        return max(OWN_PAUSE_S if is_ahead else PAUSE_S, min(BEAT_S, len(self._followers) / PARTS_PER_S))
+        pause_s = max(OWN_PAUSE_S if is_ahead else PAUSE_S, min(BEAT_S, len(self._followers) / PARTS_PER_S))
+        due = sent_at + pause_s
+        return round(due / SHARED_WAKEUP_S) * SHARED_WAKEUP_S if pause_s > 2 * SHARED_WAKEUP_S and due > now else due
 
     def _part(self, index: int, leader: str | None, stretches: list[CommandRun]) -> FeedPart:
         is_complete = index >= self.applied_index and self._is_known()

@@ -135,12 +135,12 @@ def test_many_followers_share_a_bounded_number_of_parts() -> None:
         feed.add(701, [(701, [b"awaited"])])
         await asyncio.sleep(0.001)
         assert [name for name, parts in received.items() if parts[-1].applied_index == 701] == ["n0"]
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(len(received) / module.PARTS_PER_S + module.SHARED_WAKEUP_S)
         assert not any(task.done() for task in tasks)
 
     run(loop, write_for_a_second())
     assert all(indexes(parts) == [*range(1, 702)] and parts[-1].is_throttled for parts in received.values())
-    assert sum(map(len, received.values())) < 1.3 * module.PARTS_PER_S
+    assert sum(map(len, received.values())) <= module.PARTS_PER_S + 2 * len(received) + 1
     assert not feed._followers
 
 
