@@ -47,7 +47,7 @@ def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Pa
     """Write result files into a folder, and return where each one is. Raises InvalidInput or StorageError.
 
     content: their contents, concatenated. Nothing is lost: a different file of the same name is renamed first; see
-    `backup_name`.
+    `backups_of`.
     """
     chunks, rest, saved = iter(content), memoryview(b""), {}
     for file in files:
@@ -64,24 +64,29 @@ def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Pa
                     raise StorageError(f"{file.path} arrived incomplete or has changed meanwhile; try again")
                 if file.executable:
                     written.chmod(written.stat().st_mode | stat.S_IXUSR)
-                saved[file.path] = _place(written, target, run_id, bytes.fromhex(file.sha256))
+                _place(written, target, run_id, bytes.fromhex(file.sha256))
+                saved[file.path] = target
         except OSError as error:
             raise StorageError(f"cannot write {target}: {error.strerror}; choose another folder") from None
     return saved
 
 
-def backup_name(target: Path, run_id: str, attempt: int = 1) -> Path:
-    """Return the name that a file gets when it makes way for a result of this job."""
-    return target.with_stem(f"{target.stem}.before-{run_id}" + (f"-{attempt}" if attempt > 1 else ""))
+def backups_of(target: Path, run_id: str) -> list[Path]:
+    """Return the files that were renamed to make way for this result of a job, oldest first."""
+    return list(itertools.takewhile(os.path.lexists, _backup_names(target, run_id)))
 
 
-def _place(written: Path, target: Path, run_id: str, digest: bytes) -> Path:
+def _backup_names(target: Path, run_id: str) -> Iterator[Path]:
+    for attempt in itertools.count(1):
+        yield target.with_stem(f"{target.stem}.before-{run_id}" + (f"-{attempt}" if attempt > 1 else ""))
+
+
+def _place(written: Path, target: Path, run_id: str, digest: bytes) -> None:
     if os.path.lexists(target):
         if target.is_file() and _digest(target) == digest:
-            return target
-        names = (backup_name(target, run_id, attempt) for attempt in itertools.count(1))
-        target.rename(next(name for name in names if not os.path.lexists(name)))
-    return written.replace(target)
+            return
+        target.rename(next(itertools.filterfalse(os.path.lexists, _backup_names(target, run_id))))
+    written.replace(target)
 
 
 def _relative_path(path: str) -> PurePosixPath:

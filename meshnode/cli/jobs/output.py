@@ -113,10 +113,10 @@ def finish_job(
     code: int | None = None,
 ) -> None:
     """Print a job's result, and exit with `code`, or else its command's code, or 1 if the command did not end."""
-    from meshnode.jobs.files import backup_name
+    from meshnode.jobs.files import backups_of
 
     for target in (saved or {}).values():
-        if (backup := backup_name(target, result["run"])).exists():
+        for backup in backups_of(target, result["run"]):
             print_status(f"the earlier {target} is kept as {backup.name}")
     if as_json:
         files = [one | ({"saved": str(saved[one["path"]])} if saved else {}) for one in result["files"]]

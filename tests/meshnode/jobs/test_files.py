@@ -38,6 +38,9 @@ def test_saving_keeps_other_files_and_can_be_repeated(tmp_path):
     contents = {path.name: path.read_text() for path in tmp_path.rglob("*") if path.is_file()}
     assert contents == {"best.before-RUN.json": "mine", "best.json": "{}", "empty": "", "link": "abc"}
     assert (tmp_path / "link.before-RUN").is_symlink()
+    (tmp_path / "best.json").write_text("edited")
+    files.save_files(listed, [b"{}abc"], tmp_path, "RUN")
+    assert [path.read_text() for path in files.backups_of(tmp_path / "best.json", "RUN")] == ["mine", "edited"]
 
 
 @pytest.mark.parametrize("path", ["../outside", "a/../../outside", "/outside", ""])
