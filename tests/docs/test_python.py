@@ -56,6 +56,11 @@ def test_python_in_the_docs_type_checks(tmp_path: Path) -> None:
     assert [line.rpartition("/page_")[2] for line in report.splitlines() if not OWN.search(line)] == []
 
 
+def is_message(page: Path, piece: Piece) -> bool:
+    """Whether a piece is in the table of messages, whose names, such as `mesh.task`, look like attributes."""
+    return page.name == "channels.md" and page.read_text().splitlines()[piece.line - 1].startswith("|")
+
+
 def test_names_within_text_exist_and_the_reference_has_all() -> None:
     """The docs name instances `node`, `mesh` and `app`, as in `node.session()`."""
     classes = {"node": meshnode.Node, "mesh": meshnode.BlockingMesh, "app": meshnode.App}
@@ -64,7 +69,7 @@ def test_names_within_text_exist_and_the_reference_has_all() -> None:
         (page.name, name, attribute)
         for page in PAGES
         for piece in code(page)
-        if piece.text not in AUDIT_ACTIONS and page.name != "channels.md"  # it names messages, such as `mesh.task`
+        if piece.text not in AUDIT_ACTIONS and not is_message(page, piece)
         for name, attribute in re.findall(
             r"(?<![\w./-])(node|mesh|app)\.(?!(?:py|key|log|json|toml|example)\b)([A-Za-z]\w*)", piece.text
         )
