@@ -1,8 +1,9 @@
-"""Checks the simulator against real nodes: `python -m benchmarks.scale.real [NODES]` (100 by default; two minutes).
+"""Checks the simulator against real nodes: `python -m benchmarks.scale.real [NODES]` (100 by default; four minutes).
 
-The nodes have four models each, a mesh key and real sockets, and share a few processes. Real and simulated nodes idle,
-withdraw a model, and then take leases for eight model requests at a time. Bytes are read from the loopback interface,
-so this needs Linux, and a network namespace or a machine without other local traffic.
+The nodes have four models each, a mesh key and real sockets, and share a few processes. Once the gossip about their
+start has ended, real and simulated nodes idle, withdraw a model, and then take leases for eight model requests at a
+time. Bytes are read from the loopback interface, so this needs Linux, and a network namespace or a machine without
+other local traffic.
 """
 
 from __future__ import annotations
@@ -75,6 +76,9 @@ class Host:
     async def converge(self, size: int) -> None:
         for node in self.nodes:
             await _until(lambda node=node: len(node.models.offers()) == size * MODELS_PER_NODE)
+
+    async def finish_gossip(self) -> None:
+        await _until(lambda: not any(node._running().membership.statistics()["queued"] for node in self.nodes))
 
     async def set_limit(self, size: int) -> None:
         await self.nodes[0].models.limits.set(ACCOUNT, limit_for(size))
@@ -153,6 +157,9 @@ def measure_real(size: int) -> Figures:
             (seeds,) = _call([host], "start", range(first, min(size, first + NODES_PER_PROCESS)), key_file, seeds)
         _call(hosts, "converge", size)
         _call(hosts[:1], "set_limit", size)
+        began = time.monotonic()
+        bytes_s, _ = metered(lambda: _call(hosts, "finish_gossip"))
+        print(f"gossip about the start: {bytes_s / 1000:.1f} kB/s per node for {time.monotonic() - began:.0f} s\n")
         time.sleep(SETTLE_S)
         idle = metered(lambda: time.sleep(IDLE_S))
         model = list(models_of(0))[-1]

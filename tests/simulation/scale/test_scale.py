@@ -19,7 +19,7 @@ def test_ten_nodes_finish_an_evaluation_and_agree_after_churn(seed):
 
 def test_a_seed_gives_the_same_history():
     async def scenario(world):
-        await asyncio.gather(world.evaluate(1.0, []), world.churn(1.0))
+        await asyncio.gather(world.evaluate(1.0), world.churn(1.0))
         return world.time(), [node.meter.sent_bytes for node in world.nodes]
 
     assert in_world(6, 1, scenario, loss=0.02) == in_world(6, 1, scenario, loss=0.02)

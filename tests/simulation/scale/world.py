@@ -28,7 +28,6 @@ from channels.rng import chance
 from consensus.machines.ledger import Rules
 from meshnode.cluster.membership.member_table import MemberEntry
 from meshnode.evaluation.coordinator import Evaluation, Settings
-from meshnode.evaluation.results import Row
 from meshnode.mesh import MemberChange
 from meshnode.models.limits import service as limit_service
 from meshnode.node.member_directory import MemberWatch
@@ -88,6 +87,7 @@ class World:
         self.time = asyncio.get_running_loop().time
         self.nodes: list[Node] = []
         self.stopped: list[Node] = []
+        self.evaluation: Evaluation | None = None
 
     async def _open(self, number: int, mesh_id: str | None) -> Node:
         async def construct() -> Node:
@@ -185,17 +185,22 @@ class World:
         await node.do(partial(node.withdraw, model))
         return await self.until(lambda: unaware() <= len(others) // 100, "a withdrawal", every_s=0.05)
 
-    async def evaluate(self, seconds: float, counted: list[Row]) -> int:
-        """Evaluate as many rows as all slots can in that time, appending them to a list. Return the retry count."""
+    @property
+    def rows_done(self) -> int:
+        """The finished rows, including those that `on_row` receives only after a slower one."""
+        return 0 if self.evaluation is None else self.evaluation._rows.done
+
+    async def evaluate(self, seconds: float) -> int:
+        """Evaluate as many rows as all slots can in that time. Return the retry count."""
         count = round(len(self.nodes) * SLOTS * seconds / TASK_S)
         examples = [{"question": f"Is {index} a number?", "answer": "yes"} for index in range(count)]
         settings = Settings(metric="exact_match", distributed=True, keep_results=False, seed=self.rng.getrandbits(32))
-        results = []
+        results, counted = [], []
 
         async def coordinate() -> None:
-            evaluation = Evaluation(self.coordinator.mesh, PROGRAM, examples, settings, on_row=counted.append)
+            self.evaluation = Evaluation(self.coordinator.mesh, PROGRAM, examples, settings, on_row=counted.append)
             with self.coordinator.slots.scheduling(PROGRAM):
-                results.append(await evaluation.run())
+                results.append(await self.evaluation.run())
 
         await self.coordinator.do(coordinate)
         check(sorted(row.index for row in counted) == list(range(count)), "each row is counted once")
@@ -311,15 +316,14 @@ def simulate(
         progress(f"idle: {idle}")
         withdrawal_s = await world.withdraw()
         progress(f"a withdrawal is known after {withdrawal_s:.2f} s")
-        rows: list[Row] = []
-        work = asyncio.gather(world.evaluate(busy_s, rows), world.churn(busy_s))
+        work = asyncio.gather(world.evaluate(busy_s), world.churn(busy_s))
         await asyncio.sleep(RAMP_UP_S)
-        done = len(rows)
+        done = world.rows_done
         busy = await world.measure(busy_s - RAMP_UP_S)
-        rows_s = (len(rows) - done) / (busy_s - RAMP_UP_S)
+        rows_s = (world.rows_done - done) / (busy_s - RAMP_UP_S)
         progress(f"{rows_s:,.0f} rows/s; {busy}")
         retries, _ = await work
-        progress(f"{len(rows):,} rows are done")
+        progress(f"{world.rows_done:,} rows are done")
         return Report(idle, withdrawal_s, busy, rows_s, retries, await world.heal())
 
     return in_world(size, seed, scenario, loss=loss)
