@@ -65,6 +65,10 @@ def test_run_is_watched_and_cancelled_from_another_node(model, cluster, page, co
     expect(panel).to_contain_text(re.compile(r"[1-9]\d* of 20,000 rows · about .+ left · spent \$0\.\d+ · budget \$50"))
     panel.get_by_role("link", name="label: nightly").click()
     expect(page.locator("#grid .one").first).to_contain_text("review 0")
+    page.route("**/data/runs/**", lambda _: None)  # never responds, so only pushed progress can change the figures
+    for _ in range(3):
+        expect(page.locator("#about-figures")).not_to_have_text(page.locator("#about-figures").text_content())
+    page.unroute_all(behavior="ignoreErrors")
     page.goto(f"http://{viewer.http}/runs")
     model.status = 500
     expect(panel).to_contain_text("waiting out an outage")

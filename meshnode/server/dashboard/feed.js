@@ -25,11 +25,15 @@ function draw() {
 
 let source = null, reconnection = 0;
 
+function stopListening() {
+  source?.close();
+  clearTimeout(reconnection);
+}
+
 // Receive GET /events, in place of any earlier stream. onLink gets "live", "opening" or "lost".
 // node: the id of a node whose status is needed even in a large mesh.
 function listen(onSections, onLink = () => {}, node = "") {
-  source?.close();
-  clearTimeout(reconnection);
+  stopListening();
   source = new EventSource(node ? `/events?node=${encodeURIComponent(node)}` : "/events");
   const setLink = (is) => {
     state.stale[is === "live" ? "delete" : "add"]("detached");

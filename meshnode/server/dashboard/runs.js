@@ -3,7 +3,7 @@
 
 const place = location.pathname.split("/").map(decodeURIComponent); // "", "runs", RUN, "beside", OTHER
 const node = new URLSearchParams(location.search).get("node") ?? "";
-const POLL_MS = 3000;
+const POLL_MS = 3000; // for the stored rows and trials of an unfinished run; its progress is pushed
 
 function request(path, given = {}) {
   const query = new URLSearchParams({ ...(node ? { node } : {}), ...given });
@@ -32,14 +32,14 @@ function showCommands(inTerminal, inNotebook) {
 
 // --- all runs ---------------------------------------------------------------------------------------------------
 
-let drawList = () => {};
-
-function drawPage() {
-  $("detached").hidden = !drawDetachedRuns().length;
-  drawList();
-}
+let drawPage = () => {};
 
 async function showList() {
+  let drawList = () => {};
+  drawPage = () => {
+    $("detached").hidden = !drawDetachedRuns().length;
+    drawList();
+  };
   listen(({ detached }) => {
     if (!detached) return;
     state.detached = detached;
@@ -205,8 +205,18 @@ async function showRun(id) {
   if (isOptimisation(run)) addEventListener("resize", () => drawTrials(run, pick, trial));
   await update();
   void initCompareForm(run);
-  while (["queued", "running", "paused"].includes(runStatusOf(run))) {
-    await new Promise((wake) => setTimeout(wake, POLL_MS));
+  if (!isInProgress(run)) return;
+  let wake = () => {}, stage = null;
+  drawPage = () => job || drawFigures(withProgress(run));
+  listen((sections) => {
+    for (const name of ["detached", "evaluations"]) state[name] = sections[name] ?? state[name];
+    const live = progressOf(run), before = stage;
+    stage = live ? `${live.status ?? live.state} ${isOptimisation(run) && live.done}` : "";
+    if (stage !== before) wake();
+    draw();
+  });
+  while (isInProgress(run)) {
+    await new Promise((resolve) => setTimeout(wake = resolve, POLL_MS));
     if (document.hidden) continue;
     try {
       const asked = trial, found = await request(`/runs/${run.run_id}`, { trial });
@@ -218,6 +228,16 @@ async function showRun(id) {
       showError(error); // the run may be moving to another host
     }
   }
+  stopListening();
+}
+
+const isInProgress = (run) => ["queued", "running", "paused"].includes(runStatusOf(run));
+const progressOf = (run) => [...state.detached, ...state.evaluations].find((one) => one.run === run.run_id);
+
+// Return an evaluation with its pushed progress, if that is ahead of the stored rows.
+function withProgress(run) {
+  const live = run.kind === "evaluation" && isInProgress(run) && progressOf(run);
+  return live?.done > run.done ? { ...run, done: live.done, score: live.score ?? run.score, failed: live.failed ?? run.failed } : run;
 }
 
 let scoreOf = new Map(), failedOf = new Set();
@@ -244,8 +264,7 @@ function drawHeading(run) {
   set($("about-state"), "data-state", { done: "good", failed: "bad" }[runStatusOf(run)]);
 }
 
-function drawAbout(run) {
-  drawHeading(run);
+function drawFigures(run) {
   const displayed = isOptimisation(run) ? optimisationStatsOf(run)
     : [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"], ["examples", formatNumber(run.done)], ["failed", String(run.failed)]];
   if (isScored(run) && run.interval) displayed.push(["95 % interval", run.interval.map((bound) => bound.toFixed(2)).join(" to ")]);
@@ -261,6 +280,11 @@ function drawAbout(run) {
   if (run.models?.length) displayed.push(["models", formatModelUsage(run.models)]); // older releases do not send this field
   if (run.summary.nodes) displayed.push(["nodes", String(Object.keys(run.summary.nodes).length)]);
   drawStats($("about-figures"), displayed);
+}
+
+function drawAbout(run) {
+  drawHeading(run);
+  drawFigures(withProgress(run));
   $("about-mixed").hidden = !run.mixed;
   setText($("about-mixed"), run.mixed ? `This result is mixed. During the run, this changed: ${run.mixed.map(isolate).join("; ")}` : "");
   $("about-conditions").hidden = !Object.keys(run.conditions ?? {}).length;
