@@ -16,7 +16,7 @@ from meshnode.mesh import Mesh, Request
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
-from meshnode.models.responses.sources import DeliveryQueue, Pump
+from meshnode.models.responses.sources import Pump
 from meshnode.models.routing.advertisements import Offer
 from meshnode.models.routing.stored_responses import HoldsResponse
 from meshnode.programs.tasks.model_requests import clock_stopped
@@ -87,7 +87,6 @@ class RemoteEndpoint:
         self._on_use = on_use
         self._mesh = mesh
         self._window = Throttle(MAX_FORWARDED)
-        self._deliveries = DeliveryQueue()
         # Other nodes' requests, according to the last response and to an advertisement received since.
         self._reported_others = 0
         self._reported_at = -math.inf
@@ -183,7 +182,7 @@ class RemoteEndpoint:
             await _close(parts)
             self._update_load(first)
             return Answer(first.status, first.body, headers=first.headers, usage=first.usage)
-        source = Pump(_Parts(first, parts, self, name)).start(self._deliveries)
+        source = Pump(_Parts(first, parts, self, name)).start()
         if first.body:
             source.feed(first.body)
         return Answer(first.status, chunks=source, headers=first.headers)

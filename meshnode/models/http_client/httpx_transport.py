@@ -14,7 +14,7 @@ from socksio import SOCKSError
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
-from meshnode.models.responses.sources import DeliveryQueue, Pump
+from meshnode.models.responses.sources import Pump
 
 _ERRORS = (httpx2.HTTPError, SOCKSError, OSError)
 
@@ -27,7 +27,6 @@ class HttpxTransport:
             if logger.level == logging.NOTSET:
                 logger.setLevel(logging.WARNING)  # they log every request's URL
         self._connect_timeout_s = connect_timeout_s
-        self._deliveries = DeliveryQueue()
         self._readers: set[asyncio.Task[None]] = set()
         try:
             self._client = httpx2.AsyncClient(
@@ -72,7 +71,7 @@ class HttpxTransport:
         if not is_event_stream(status, received):
             return UpstreamResponse(status, received, await _read_body(response, origin), None)
         reader = Pump(_StreamedBody(response, origin))
-        stream = reader.start(self._deliveries)
+        stream = reader.start()
         self._readers.add(reader.task)
         reader.task.add_done_callback(self._readers.discard)
         return UpstreamResponse(status, received, None, stream)

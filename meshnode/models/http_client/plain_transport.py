@@ -17,7 +17,7 @@ import httptools
 from meshnode.errors import MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
-from meshnode.models.responses.sources import DeliveryQueue, PushSource
+from meshnode.models.responses.sources import PushSource, delivery_queue
 
 MAX_HEAD_BYTES = 64 * 1024
 STALE_S = 0.25  # a reused connection that closes this soon, with no response, was already being closed
@@ -140,7 +140,7 @@ class HttpConnection(asyncio.Protocol):
         is_compressed = headers.get("content-encoding", "").lower() in ("gzip", "deflate")
         self._inflater = zlib.decompressobj(32 + zlib.MAX_WBITS) if is_compressed else None
         if is_event_stream(self._status, headers):
-            self._stream = PushSource(self, self._server.deliveries)
+            self._stream = PushSource(self, delivery_queue())
 
     def on_body(self, body: bytes) -> None:
         """Buffer a body chunk, enforcing the size limit."""
@@ -200,7 +200,6 @@ class PlainTransport:
         self._fixed_headers = f"host: {url.netloc}\r\naccept-encoding: identity\r\n"
         self._connect_timeout_s = connect_timeout_s
         self.origin = f"http://{url.netloc}"
-        self.deliveries = DeliveryQueue()
         self._idle: list[HttpConnection] = []
         self._connections: set[HttpConnection] = set()
 

@@ -141,6 +141,7 @@ class DeliveryQueue:
 
     A new request needs about ten iterations, so they must stay short however many streams are open. A stream that waits
     here collects further chunks, which are then delivered together, so the cost per chunk falls as the load rises.
+    Pausing between turns saves processor time, but delays first tokens at high load.
     """
 
     def __init__(self) -> None:
@@ -163,6 +164,15 @@ class DeliveryQueue:
             asyncio.get_running_loop().call_soon(self._deliver)
 
 
+_queues: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, DeliveryQueue] = weakref.WeakKeyDictionary()
+
+
+def delivery_queue() -> DeliveryQueue:
+    """Return the queue that all streams of the running event loop share."""
+    loop = asyncio.get_running_loop()
+    return _queues.get(loop) or _queues.setdefault(loop, DeliveryQueue())
+
+
 class Pump:
     """A task that moves a stream into a `PushSource`, and closes it once that source is closed or dropped.
 
@@ -173,9 +183,9 @@ class Pump:
         self._stream = stream
         self._resumed = asyncio.Event()
 
-    def start(self, queue: DeliveryQueue) -> PushSource:
+    def start(self) -> PushSource:
         """Start `task` and return the source that it feeds."""
-        source = PushSource(self, queue)
+        source = PushSource(self, delivery_queue())
         self.task = asyncio.get_running_loop().create_task(self._run(weakref.proxy(source)))
         return source
 

@@ -5,14 +5,21 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshnode.models.responses.sources import DELIVERIES_PER_ITERATION, PAUSE_BYTES, DeliveryQueue, Pump, PushSource
+from meshnode.models.responses.sources import (
+    DELIVERIES_PER_ITERATION,
+    PAUSE_BYTES,
+    DeliveryQueue,
+    Pump,
+    PushSource,
+    delivery_queue,
+)
 from meshnode.models.responses.stream import ResponseStream
 from tests.support.waiting import until
 
 
 async def test_a_backlog_is_delivered_in_turns_and_merged() -> None:
-    queue, written = DeliveryQueue(), []
-    sources = [PushSource(Mock(), queue) for _ in range(3 * DELIVERIES_PER_ITERATION)]
+    written = []
+    sources = [PushSource(Mock(), delivery_queue()) for _ in range(3 * DELIVERIES_PER_ITERATION)]
     pipes = [asyncio.create_task(ResponseStream(one).pipe(lambda data: not written.append(data))) for one in sources]
     await asyncio.sleep(0)
     for source in sources:
@@ -60,7 +67,7 @@ class Endless:
 @pytest.mark.parametrize("is_dropped", [False, True])
 async def test_a_pump_pauses_for_its_reader_and_ends_with_it(is_dropped: bool) -> None:
     stream = Endless()
-    source = Pump(stream).start(DeliveryQueue())
+    source = Pump(stream).start()
     assert len(await anext(source)) == stream.sent == PAUSE_BYTES + 1024
     assert len(await anext(source)) == stream.sent / 2
     if is_dropped:
