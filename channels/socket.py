@@ -97,6 +97,16 @@ class LoopSocket:
                 self._again = True
                 self.loop.call_soon(self._wake)
 
+    def read_now(self, limit: int) -> None:
+        """Read up to `limit` queued packets, regardless of the budgets. Do not call this from `take`."""
+        for _ in range(limit):
+            if self._closed or not zmq_poll(self._items, 0):
+                break
+            self._take(receive(self.socket, _NOBLOCK))
+        if not self._closed:
+            self.drained()
+            self.check()
+
     def close(self) -> None:
         """Unregister from the event loop. The owner must close the socket."""
         if not self._closed:

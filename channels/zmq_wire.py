@@ -8,6 +8,8 @@ Design notes:
 - ROUTER_MANDATORY reports full or missing peers instead of silently dropping messages.
 - Socket monitors report connects and disconnects. Nothing is passed to ZeroMQ for a disconnected peer, and a lost
   connection's queue is discarded. The layer above reconnects on demand.
+- A disconnect is reported on another socket than the packets before it, which may be a closing peer's last responses.
+  So queued packets are read first, up to `wire_packets` from all peers.
 - ROUTER cannot close an inbound connection, so we shut down its TCP socket.
 """
 
@@ -390,7 +392,7 @@ class ZmqWire:
         monitor = self._monitors[0]
         with suppress(zmq.Again):
             while True:
-                self._on_in_event(monitor, receive(monitor, _NOBLOCK))
+                self._on_in_event(monitor, receive(monitor, _NOBLOCK), may_read=False)
 
     def _identify(self, link: bytes, message: zmq.Frame) -> tuple[str | None, str]:
         try:
@@ -427,17 +429,19 @@ class ZmqWire:
             self._fail(path, f"{why}, or its tunnel closed" if path.link in self._tunnelled else why)
         elif path.up and value == path.source:
             # The descriptor check ignores late events from an earlier connection to the same address.
+            self._connecting_loop.read_now(self._spec.wire_packets)
             self._fail(path, "the connection was lost")
 
-    def _on_in_event(self, monitor: zmq.Socket[bytes], head: bytes) -> None:
+    def _on_in_event(self, monitor: zmq.Socket[bytes], head: bytes, *, may_read: bool = True) -> None:
         event, value = _EVENT.unpack(head)
         monitor.recv(zmq.NOBLOCK)
         if event & _HANDSHAKE_FAILED:
             self.receiver.on_garbage("handshake")
             return
         path = self._by_source.pop(value, None)
-        if path is not None:
-            self._inbound.pop(path.link, None)
+        if path is not None and may_read:
+            self._bound_loop.read_now(self._spec.wire_packets)
+        if path is not None and not self._bound.closed and self._inbound.pop(path.link, None) is not None:
             path.up = False
             self.receiver.on_down(path, "the connection was lost")
 
