@@ -14,6 +14,7 @@ from meshnode.detached.api import RunHandle, RunStatus
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.stored_status import WaitClock
 from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.evaluation import outages
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.models.limits import budget_calendar
 from meshnode.optimization.search_space import Range
@@ -75,6 +76,7 @@ def test_a_wait_ends_with_progress_but_not_with_a_takeover() -> None:
 @pytest.mark.parametrize("stop", ["pause", "cancel", "drain"])
 async def test_rows_in_flight_finish_when_a_run_stops(lab: Lab, stop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership, "CANCEL_GRACE_S", 60)
+    monkeypatch.setattr(outages, "CLEARED_BY", 0)  # all rows that start after the failures may wait for the gate
     node = await lab.start("a", worker_threads=4, leave_timeout_s=60)
     lab.errors = {n: ValueError(f"row {n} is <bad>") for n in (1, 2)}
     run = await node.detached.evaluate("echo", EXAMPLES + EXAMPLES[20:] * 5)
