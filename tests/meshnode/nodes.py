@@ -31,10 +31,15 @@ async def crash(*nodes: meshnode.Node) -> None:
 
 
 class Nodes:
-    """Nodes by name; the first founds the mesh, the others join it."""
+    """Nodes by name; the first founds the mesh, the others join it.
+
+    gossip_profile: "local" detects crashes quickly, but suspects a member after 0.25 s, which a busy machine can cause.
+    Set it to "lan" in a test that needs every member to stay alive.
+    """
 
     def __init__(self) -> None:
         self.running: dict[str, meshnode.Node] = {}
+        self.gossip_profile = "local"
 
     def __getitem__(self, name: str) -> meshnode.Node:
         return self.running[name]
@@ -45,7 +50,7 @@ class Nodes:
             "port": 0,
             "http": False,
             "workers": 0,
-            "gossip_profile": "local",
+            "gossip_profile": self.gossip_profile,
             "leave_timeout_s": 0.5,
             "seeds": seeds,
             **settings,

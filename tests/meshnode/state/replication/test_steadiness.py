@@ -22,6 +22,7 @@ def reasons(node: meshnode.Node) -> dict[str, tuple[bool, str]]:
 async def test_a_server_takes_the_votes_and_outlives_the_others(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    nodes.gossip_profile = "lan"
     first, *_ = await nodes.start_voters(3)
     await first.variables.register("x", int, 1)
     assert reasons(first)["n2"] == (True, "has no data directory, but the mesh has no steadier host")
@@ -46,6 +47,7 @@ async def test_a_server_takes_the_votes_and_outlives_the_others(
         "server": (True, "is a steady host"),
         "spot": (False, "has --voter never"),
     }
+    await until(lambda: all(one.state == "alive" for one in server.mesh.members()), "no member to be suspected")
     with pytest.raises(InvalidInput, match="start it with --voter always"):
         await laptop.mesh.request(server.node_id, RaftAdminRequest("add", laptop.node_id))
     for name in set(nodes.running) - {"server"}:
