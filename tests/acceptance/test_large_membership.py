@@ -21,11 +21,9 @@ def test_a_thousand_nodes_learn_an_update_and_a_death_in_time_at_constant_cost()
     assert death.all <= 17
     assert death.false == 0
     assert cluster.largest_datagram <= DATAGRAM_BYTES - SEAL_BYTES
-    costs = []
-    for count in (100, 1000):
-        if count == 100:
-            cluster, nodes = cluster_of(count)
-            cluster.run(35)  # the pauses between exchanges have grown
-        costs.append(cost_of_idling(cluster, list(cluster.nodes.values()), 3 if count == 1000 else 10))
+    small, _ = cluster_of(100)
+    small.run(35)  # the pauses between exchanges have grown
+    cluster.run(20)  # the same, and the gossip about the death has ended
+    costs = [cost_of_idling(one, list(one.nodes.values()), seconds) for one, seconds in ((small, 10), (cluster, 3))]
     assert costs[1].messages <= 1.6 * costs[0].messages
     assert costs[1].bytes <= 1.6 * costs[0].bytes
