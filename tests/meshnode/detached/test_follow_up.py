@@ -80,16 +80,19 @@ async def test_rows_in_flight_finish_when_a_run_stops(lab: Lab, stop: str, monke
     node = await lab.start("a", worker_threads=4, leave_timeout_s=60)
     lab.errors = {n: ValueError(f"row {n} is <bad>") for n in (1, 2)}
     run = await node.detached.evaluate("echo", EXAMPLES + EXAMPLES[20:] * 5)
-    await until(lambda: sum(lab.calls[n] for n in range(20, 40)) >= 4 and lab.count("a") == 20)
+    await until(lambda: sum(lab.calls[n] for n in range(20, 40)) == 4)  # all slots; an earlier row may still be queued
+    started = lab.calls.total()
+    await until(lambda: lab.count("a") == started - 4)
     stopping = asyncio.ensure_future(node.stop() if stop == "drain" else getattr(run, stop)())
     await until(lambda: node.detached.ownership.progress[run.id].is_stopping)
     lab.gate.set()
     await stopping
     await until(lambda: not node.detached.ownership.progress)
-    assert 24 <= lab.count("a") == len(lab.calls) < 40
+    assert started <= lab.count("a") == lab.calls.total() < 40
     if stop != "drain":
         status = await run.progress()
-        assert (status.done, status.failures, status.reason) == (len(lab.calls), {"ValueError: row 1 is <bad>": 2}, "")
+        assert (status.done, status.reason) == (lab.calls.total(), "")
+        assert status.failures == {"ValueError: row 1 is <bad>": 2}
 
 
 async def test_a_notification_is_retried_by_a_successor_and_posted_once(lab: Lab) -> None:

@@ -31,6 +31,8 @@ from tests.meshnode.nodes import Nodes, sees_voters
 from tests.support.waiting import until
 
 EXAMPLES = [{"n": n, "answer": str(n if n % 4 else -1)} for n in range(40)]
+#: Rows may start out of order. With more slots than rows that wait for the gate, the first 20 rows always finish.
+SLOTS = 24
 
 
 class Lab:
@@ -95,7 +97,7 @@ def lab(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 @pytest.mark.parametrize(("store", "copies"), [("", 2), ("shared", 1)])
 async def test_another_node_finishes_the_run_of_a_dead_owner(lab: Lab, store: str, copies: int) -> None:
-    owner = await lab.start("a", "b", "c", store=store)
+    owner = await lab.start("a", "b", "c", store=store, worker_threads=SLOTS)
     submitted = await owner.detached.evaluate("echo", EXAMPLES, name="nightly")
     assert len((await submitted.progress()).copies) == copies
     await until(lambda: lab.count(store or "a") == 20)
@@ -127,7 +129,7 @@ async def test_a_lost_copy_of_a_finished_run_is_replaced_and_pruning_removes_all
 async def test_pause_resume_retry_and_cancel(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("PAUSE_GRACE_S", "CANCEL_GRACE_S"):  # the rows in flight wait for the gate
         monkeypatch.setattr(ownership, name, 0.5)
-    node = await lab.start("a")
+    node = await lab.start("a", worker_threads=SLOTS)
     lab.errors[3] = ValueError("a bug")
     run = await node.detached.evaluate("echo", EXAMPLES)
     await until(lambda: lab.count("a") >= 19)  # the failure is final only once later examples have succeeded
@@ -154,7 +156,7 @@ async def test_pause_resume_retry_and_cancel(lab: Lab, monkeypatch: pytest.Monke
 
 async def test_an_optimisation_survives_its_owner(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership, "TAKEOVER_S", 60.0)  # a stall must not move the run before its owner stops
-    owner = await lab.start("a", "b", "c", gossip_profile="lan")
+    owner = await lab.start("a", "b", "c", gossip_profile="lan", worker_threads=SLOTS)
     options = {"budget": 3, "train": EXAMPLES[:4], "instructions": ["x", "y"], "variables": {"k": Range(1, 9)}}
     options["test"] = [{**example, "copy": 1} for example in EXAMPLES[:10]]
     await owner.detached.optimize("echo", EXAMPLES, **options)
