@@ -229,9 +229,9 @@ async def test_hung_server_is_an_outage_although_the_probe_is_cached(nodes):
     async with Stub(hangs_from_ten) as stub:
         node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
         await node.evaluate("asks", ROWS[:1])  # the worker's first request imports the client
-        run = start_waiting(node, "asks", task_timeout_s=2)
-        await until(is_waiting)
-        assert "the model 'm' did not respond" in world.progress[-1].waiting
+        run = start_waiting(node, "asks", task_timeout_s=3)
+        # A probe on a slow worker can time out before it reaches the model; a later one names the model.
+        await until(lambda: is_waiting() and "the model 'm' did not respond" in world.progress[-1].waiting)
         world.calls["recovered"] = 1
         assert (await run).score == 100
 

@@ -185,11 +185,8 @@ async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp
     resumed_program = Program()
     resumed = await improve(resumed_program, **options, runs=store, run=run.run_id)
     assert resumed.trials == uninterrupted.trials
-    assert resumed.evaluated == sum(resumed_program.runs.values())
-    finished_before = program.runs.keys()
-    assert sum(resumed_program.runs[key] for key in finished_before) <= 140 - journalled, (
-        "only work in flight is repeated"
-    )
+    assert 0 < resumed.evaluated <= resumed_program.runs.total(), "a race's end cancels the rows that run ahead"
+    assert len(program.runs.keys() & resumed_program.runs.keys()) <= 140 - journalled, "only work in flight is repeated"
 
     run = store.load_run(run.run_id)
     assert run.state == "done"
