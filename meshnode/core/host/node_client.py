@@ -47,6 +47,7 @@ def request(
     connection, response, uploader = _connect(node), None, None
     with ExitStack() as stack:
         stack.callback(connection.close)
+        after_upload = stack.enter_context(ExitStack())
         try:
             connection.sock.settimeout(timeout_s)
             if body is None or isinstance(body, bytes):
@@ -57,7 +58,7 @@ def request(
                     connection.putheader(name, value)
                 connection.endheaders()
                 uploader = stack.enter_context(_BodyUploader(connection.sock, body))
-            response = connection.getresponse()
+            response = after_upload.enter_context(connection.getresponse())  # owns the socket after "Connection: close"
             yield response
         except (OSError, http.client.HTTPException, ValueError) as error:
             if uploader is not None:

@@ -1,10 +1,11 @@
-"""Hints for connecting to a port that does not serve HTTP."""
+"""The HTTP client of commands: its hints for a port that does not serve HTTP, and its disconnect."""
 
 from __future__ import annotations
 
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -41,3 +42,19 @@ def test_a_remote_gossip_address_suggests_the_default_http_port(gossip: int, mon
     monkeypatch.setattr(node_client, "running", list)
     with pytest.raises(Unreachable, match=f"without an HTTP response; .* usually at 127.0.0.1:{gossip + 5};"):
         http_client.get(LocalNode(f"127.0.0.1:{gossip}"), "/status")
+
+
+def test_leaving_a_response_unread_disconnects_after_connection_close() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+
+        def respond() -> bytes:
+            with listener.accept()[0] as connection:
+                connection.settimeout(30)
+                connection.recv(4096)
+                connection.sendall(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
+                return connection.recv(1)
+
+        after_response = pool.submit(respond)
+        with node_client.request(LocalNode(f"127.0.0.1:{listener.getsockname()[1]}"), "GET", "/tap") as response:
+            assert response.status == 200
+        assert after_response.result() == b""
