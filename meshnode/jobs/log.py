@@ -111,15 +111,11 @@ class JobLog:
         """Return the last position that is not inside a secret, or inside an end of `text` with which one starts."""
         cut = len(text)
         earliest = cut - MAX_SECRET_BYTES  # overlapping matches could otherwise hold back all output
-        while cut > earliest and (
-            starts := [
-                start
-                for secret in self._secrets
-                for start in range(max(0, cut - len(secret) + 1), cut)
-                if text[start] == secret[0] and secret.startswith(text[start : start + len(secret)])
-            ]
-        ):
-            cut = min(starts)
+        while cut > earliest:
+            start = min((_start_of_split_secret(secret, text, cut) for secret in self._secrets), default=cut)
+            if start == cut:
+                break
+            cut = start
         return cut
 
     def _pages(self, added: bytes) -> list[Part]:
@@ -128,6 +124,16 @@ class JobLog:
         self._page = data[len(data) - self.size % PAGE_BYTES :]
         pages = (Page(first + at // PAGE_BYTES, data[at : at + PAGE_BYTES]) for at in range(0, len(data), PAGE_BYTES))
         return [Part(part_of_page(page.number), msgspec.msgpack.encode(page)) for page in pages]
+
+
+def _start_of_split_secret(secret: str, text: str, cut: int) -> int:
+    """Return where the first possible occurrence of a secret that spans `cut` starts, or `cut` if there is none."""
+    start = max(0, cut - len(secret) + 1)
+    while (start := text.find(secret[0], start, cut)) >= 0:
+        if secret.startswith(text[start : start + len(secret)]):
+            return start
+        start += 1
+    return cut
 
 
 def _after_last_break(text: str) -> int:
