@@ -11,12 +11,12 @@ import re
 import signal
 import socket
 import sys
-import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from meshnode.cli.node import serve
@@ -192,12 +192,10 @@ async def test_a_token_file_authorizes_remote_changes(start: Start, meshnode: Co
     assert (await meshnode.run(*leave, **elsewhere)).code == 1
     assert (await meshnode.run(*leave, **elsewhere, MESHNODE_TOKEN_FILE=str(wrong))).code == 1
     for host, status in (("node-a.example", 200), ("else.example", 421)):
-        request = urllib.request.Request(f"http://{node['http']}/healthz", headers={"Host": host})
-        try:
-            http_status = (await asyncio.to_thread(urllib.request.urlopen, request, timeout=30)).status
-        except urllib.error.HTTPError as error:
-            http_status = error.code
-        assert (host, http_status) == (host, status), "the advertised host name is accepted"
+        response = await asyncio.to_thread(
+            httpx.get, f"http://{node['http']}/healthz", headers={"Host": host}, timeout=30, trust_env=False
+        )
+        assert (host, response.status_code) == (host, status), "the advertised host name is accepted"
     assert (await meshnode.run(*leave, **elsewhere, MESHNODE_TOKEN_FILE=str(right))).code == 0
     await ended(node["process"])
 

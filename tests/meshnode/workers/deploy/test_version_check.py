@@ -22,6 +22,7 @@ def say():
 """
 USE = """
 import sys
+import time
 import meshnode
 from the_app import app
 import beside  # which the nodes don't have
@@ -29,7 +30,7 @@ import beside  # which the nodes don't have
 if __name__ == "__main__":
     with meshnode.connect(sys.argv[1], app=app) as mesh:
         while not any(member.app for member in mesh.members()):
-            pass
+            time.sleep(0.05)
         for _ in range(2):
             print(mesh.evaluate("say", [{"answer": "first"}], keep=False).score)
 """
