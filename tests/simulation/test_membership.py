@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from meshnode.cluster.membership.messages import Alive, Gossip, encode
 from meshnode.cluster.membership.settings import LAN
 from tests.simulation.crowded import Machine
 from tests.simulation.membership import Cluster, Node, make_record, plain_swim
@@ -215,6 +216,20 @@ def test_of_two_processes_with_one_identity_the_younger_stops() -> None:
     assert not original.stopped_as_twin
     assert agreed(cluster, 30)
     assert all(node.swim.record(original.node_id) == original.swim.me for node in nodes)
+
+
+@pytest.mark.parametrize("count", [3, 8])
+def test_a_stopped_duplicate_with_the_same_incarnation_is_superseded(count: int) -> None:
+    cluster, nodes = cluster_of(count)
+    original, misled = nodes[:2]
+    incarnation = original.swim.me.incarnation + 1
+    copy = replace(original.swim.me, incarnation=incarnation, started=incarnation, address="copy:7700")
+    cluster.perform(original, original.swim.describe(tags={"zone": "b"}))
+    cluster.perform(misled, misled.swim.step(Gossip(copy.node_id, [encode(Alive(copy))]), copy.address))
+    assert original.swim.me.incarnation == incarnation
+    cluster.run(60)
+    assert all(node.swim.record(original.node_id) == original.swim.me for node in nodes)
+    assert agreed(cluster, 5)
 
 
 @pytest.mark.parametrize(("count", "loss"), [(3, 0.0), (3, 0.25), (30, 0.25)])

@@ -298,6 +298,10 @@ class MemberView:
             return
         if known is not None and record.incarnation <= known.record.incarnation:
             self._remember(update)
+            is_tie = record.incarnation == known.incarnation and record.started != known.record.started
+            if is_tie and self._authority.is_authentic(claim):
+                # Two processes have used one incarnation. The one that still runs refutes this with a higher one.
+                self.accuse(known, record.incarnation)
             return
         if not self._admits(known, update) or not self._authority.is_authentic(claim):
             self.refused += 1
