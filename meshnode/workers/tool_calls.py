@@ -18,6 +18,8 @@ from meshnode.workers.hosts import Worker
 from meshnode.workers.jobs import Job
 from meshnode.workers.protocol import Run, Task, ToolCall, ToolResult
 
+BACKSTOP_S = 2.0  # lets the worker time the run out first, so that the caller gets a timeout and not a tool's error
+
 #: (name, arguments, the task whose program calls) -> the tool's value; the node routes it to the session's owner
 OnToolCall: TypeAlias = Callable[[str, dict[str, Any], Task], Awaitable[Any]]
 
@@ -72,7 +74,7 @@ class ToolCalls:
         try:
             tool_depth.set(task.depth)
             call_owner.set((task.program, task.id or task.session, "", task.user))  # a mark is valid on one node only
-            async with asyncio.timeout(task.timeout_s):  # a backstop in case the worker is lost
+            async with asyncio.timeout(task.timeout_s + BACKSTOP_S):  # in case the worker is lost
                 value = await self._on_tool_call(message.name, unpack(message.args), task)
             answer = ToolResult(message.call, pack(value, name=f"{message.name}'s value"))
         except TimeoutError as error:
