@@ -187,8 +187,8 @@ async def test_real_time_drops_stale_messages(memory: Mesh) -> None:
     a, b = await memory.open("a"), await memory.open("b", lambda incoming: received.append(incoming.body))
     await a["real_time"].cast("b", "n", b"0")
     await until(lambda: received == [b"0"])
-    memory.network.faults = Faults(0.1, 0.1)  # longer than the next message's timeout
-    await a["real_time"].cast("b", "n", b"1", timeout_s=0.03)
+    memory.network.faults = Faults(2.0, 2.0)  # much longer than the next message's timeout
+    await a["real_time"].cast("b", "n", b"1", timeout_s=0.8)
     await a["real_time"].cast("b", "n", b"2", timeout_s=20)
     await until(lambda: received == [b"0", b"2"])
     assert b["real_time"].statistics()["dropped"] == {"stale": 1}

@@ -13,6 +13,7 @@ from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import SseParser, data_of
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.models.endpoints.api_fallback import backend_of
+from meshnode.models.http_client import plain_transport
 from meshnode.models.providers import provider_of
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage, UsageDetails
 from tests.meshnode.models.stub import (
@@ -155,7 +156,8 @@ async def test_connections_are_reused_and_aborted_on_early_close() -> None:
         await stub.asked[2].gone.wait()
 
 
-async def test_stale_pooled_connection_is_retried() -> None:
+async def test_stale_pooled_connection_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plain_transport, "STALE_S", 60)  # a busy machine may notice the close late
     closing = raw(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}", then_close=True)
     async with endpoint("openai", closing) as (stub, send):
         for _ in range(5):

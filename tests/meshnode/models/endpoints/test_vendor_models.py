@@ -63,7 +63,6 @@ async def test_a_model_of_the_mesh_is_not_sent_to_the_vendor(nodes: Nodes, vendo
 
 
 async def test_a_misspelled_model_fails_and_is_withdrawn(nodes: Nodes, vendor: Stub, monkeypatch) -> None:
-    monkeypatch.setattr(service, "UNUSED_S", 0.0)
     node = await nodes.start("a", providers=["openai"])
     await node.models.chat("gpt-4o", "hi")
     vendor.answer_by(
@@ -73,6 +72,7 @@ async def test_a_misspelled_model_fails_and_is_withdrawn(nodes: Nodes, vendor: S
         await node.models.chat("gpt-4oo", "hi")
     with pytest.raises(UnknownMethod):
         await node.models.chat("x" * 1000, "hi")
+    monkeypatch.setattr(service, "UNUSED_S", 0.0)
     await until(lambda: offered(node) == ["gpt-4o", "openai/*"])
 
 

@@ -15,6 +15,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values
 from meshnode.errors import ConfigError
 from meshnode.models.request_types import Call
+from meshnode.models.routing import prefix_balancer
 from meshnode.node import Node
 from tests.meshnode.models.stub import Stub, completion, silence, whole
 from tests.meshnode.models.test_mesh import mesh
@@ -53,7 +54,8 @@ async def test_peers_use_the_slots_of_all_servers() -> None:
             task.cancel()
 
 
-async def test_each_prefix_stays_on_one_server() -> None:
+async def test_each_prefix_stays_on_one_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_balancer, "MAX_SLOWDOWN", 1.0)  # a stall must not make one server look slow
     async with (
         Stub(completion("a")) as one,
         Stub(completion("b")) as two,

@@ -292,12 +292,17 @@ async def test_monitor_is_notified_in_the_background():
 async def test_monitor_sees_unfinished_roles():
     group, events = group_of(ecosystem("e", coordinator=none, processor=none, monitor=none)), asyncio.Queue()
 
+    started = asyncio.Event()
+
     async def hang(*_):
+        started.set()
         await asyncio.Event().wait()
 
     async def time_out(inputs, message, node, roles):
+        asking = asyncio.create_task(roles.ask("processor"))
+        await started.wait()
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(roles.ask("processor"), 0.05)
+            await asyncio.wait_for(asking, 0.05)
         return {}
 
     roles = {"e.coordinator": time_out, "e.processor": hang}
