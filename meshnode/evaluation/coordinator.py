@@ -263,6 +263,7 @@ class Evaluation:
             if self._journal is not None:
                 failed = self._done.done() and not self._done.cancelled() and self._done.exception() is not None
                 await self._journal.close(None if failed else self.result())
+        self._waiting = None
         self._report()
         result = self.result()
         for name, why in result.unable.items():
