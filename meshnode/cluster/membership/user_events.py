@@ -113,6 +113,8 @@ class Events:
         task = asyncio.get_running_loop().create_task(self._await(event, result))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        if inspect.iscoroutine(result):  # a task that is cancelled before its first step never awaits it
+            task.add_done_callback(lambda _: result.close())
 
     async def _await(self, event: UserEvent, result: Awaitable[Any]) -> None:
         try:
