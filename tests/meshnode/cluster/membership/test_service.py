@@ -242,7 +242,7 @@ async def test_join_reports_a_blocked_coordination_channel() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         mesh.tcp_blocked = True
-        with pytest.raises(JoinError, match="does not answer"):
+        with pytest.raises(JoinError, match=r"does not answer|not on its coordination channel"):  # by which timer fires
             await mesh.start("b", seed, timeout_s=1.5)
 
 
