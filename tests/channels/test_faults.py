@@ -203,9 +203,9 @@ async def test_a_request_that_arrives_after_its_deadline_is_not_served(memory: M
 
     a, b = await memory.open("a"), await memory.open("b", handler)
     await a["inference"].request("b", "n", b"in time")
-    memory.network.faults = Faults(0.15, 0.15)
+    memory.network.faults = Faults(2.0, 2.0)
     with pytest.raises(DeadlineExceeded):
-        await a["inference"].request("b", "n", b"late", timeout_s=0.05)
+        await a["inference"].request("b", "n", b"late", timeout_s=0.8)
     await until(lambda: b["inference"].statistics()["dropped"].get("expired") == 1)
     assert served == [b"in time"]
 
