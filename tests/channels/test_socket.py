@@ -63,7 +63,8 @@ async def test_each_peer_has_a_budget_up_to_a_total(pair, monkeypatch, peers, ex
     assert max(after - before for before, after in pairwise(turns)) == expected
 
 
-async def test_urgent_input_waits_for_at_most_one_bulk_packet(pair: Pair) -> None:
+async def test_urgent_input_waits_for_at_most_one_bulk_packet(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("channels.socket.SAFETY_S", 3600)  # that poll would consume the urgent socket's notification
     left, right = pair
     order: list[bytes] = []
     with zmq.Context() as context, context.socket(zmq.PAIR) as sender, context.socket(zmq.PAIR) as receiver:
