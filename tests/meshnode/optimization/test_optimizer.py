@@ -156,7 +156,12 @@ async def test_rate_limit_is_never_exceeded_in_any_window() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["random", "bootstrap", "genetic"])
-async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp_path: Path) -> None:
+async def test_interrupted_run_resumes_without_repeating_work(
+    strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Rows that run ahead and hedged requests depend on timing, and may be cancelled before they count.
+    monkeypatch.setattr("meshnode.evaluation.race_runner.AHEAD_PER_SLOT", 0)
+    monkeypatch.setattr("meshnode.optimization.trial_runner.HEDGE_SAMPLES", 10_000)
     options: dict[str, Any] = {"strategy": strategy, "budget": 10, "parallel": 2, "checkpoint_every": 3}
     uninterrupted = await improve(Program(), **options)
 
@@ -185,8 +190,11 @@ async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp
     resumed_program = Program()
     resumed = await improve(resumed_program, **options, runs=store, run=run.run_id)
     assert resumed.trials == uninterrupted.trials
-    assert 0 < resumed.evaluated <= resumed_program.runs.total(), "a race's end cancels the rows that run ahead"
-    assert len(program.runs.keys() & resumed_program.runs.keys()) <= 140 - journalled, "only work in flight is repeated"
+    assert resumed.evaluated == sum(resumed_program.runs.values())
+    finished_before = program.runs.keys()
+    assert sum(resumed_program.runs[key] for key in finished_before) <= 140 - journalled, (
+        "only work in flight is repeated"
+    )
 
     run = store.load_run(run.run_id)
     assert run.state == "done"
