@@ -8,7 +8,6 @@ import errno
 import os
 import random
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -425,8 +424,8 @@ for name in sys.argv[1:]:
 
 def test_a_directory_that_can_not_be_written_is_refused_by_name() -> None:
     # Not below tmp_path, which only its owner may enter.
-    root = Path(tempfile.mkdtemp())
-    try:
+    with tempfile.TemporaryDirectory() as folder:
+        root = Path(folder)
         root.chmod(0o755)
         directories = [locked_up(root / part, part) for part in ("parent", "directory", "lock", "segment")]
         outcome = subprocess.run(
@@ -442,8 +441,6 @@ def test_a_directory_that_can_not_be_written_is_refused_by_name() -> None:
         for directory, line in zip(directories, lines, strict=True):
             assert str(directory) in line
             assert "Permission denied" in line
-    finally:
-        shutil.rmtree(root)
 
 
 def locked_up(root: Path, part: str) -> Path:
@@ -457,9 +454,9 @@ def locked_up(root: Path, part: str) -> Path:
     locked = {"parent": root, "directory": directory, "lock": directory / "lock"}
     for path in (directory, *directory.glob("*")) if directory.exists() else ():
         path.chmod(0o777)
-    locked.get(part, segment_path(directory, 1)).chmod(0o555 if part in ("parent", "directory") else 0o444)
     if part == "directory":
         (directory / "lock").unlink()
+    locked.get(part, segment_path(directory, 1)).chmod(0o555 if part in ("parent", "directory") else 0o444)
     return directory
 
 
