@@ -17,8 +17,8 @@ from pathlib import Path
 from statistics import median
 
 from consensus.machines.api_keys import AddKey, ApiKey, ApiKeys
-from meshnode.server.gateway.api_key import SharedKey, new_key
-from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, bearer_of, new_personal_key
+from meshnode.gateway.api_key import SharedKey, new_key
+from meshnode.gateway.authentication import CredentialError, GatewayKeys, bearer_of, new_personal_key
 
 KEYS = 10_000
 ROUNDS = 9

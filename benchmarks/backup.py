@@ -24,8 +24,8 @@ import httpx
 import psutil
 
 from meshnode.errors import MeshError
-from meshnode.runs.store import open_runs
-from meshnode.runs.store.runs import MESH, Finished
+from meshnode.storage import open_runs
+from meshnode.storage.runs import MESH, Finished
 
 ROWS, ROW_BYTES = 1000, 4000
 TOKEN = "benchmark-" + os.urandom(16).hex()

@@ -17,7 +17,7 @@ from meshnode.core.serialization import pack
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.stored_row import to_finished
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 
 APP = """
 import meshnode

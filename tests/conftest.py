@@ -74,7 +74,7 @@ MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
 #: The tests that import the provider SDKs (tests/support/lazy.py) share a worker for the same reason.
-GATEWAY = "tests/meshnode/server/gateway/"
+GATEWAY = "tests/meshnode/gateway/"
 #: Directories with few but slow tests. They start first to avoid a long tail; the rest are ordered by test count, as
 #: xdist does by default.
 LONG = (

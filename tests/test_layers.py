@@ -16,14 +16,17 @@ PACKAGES = ("channels", "consensus", "meshnode")
 LAYERS = (
     ("core", "errors", "recovery", "mesh", "usage", "account", "_moved"),
     ("cluster",),
+    ("shipping",),
     ("state",),
     ("programs",),
     ("models",),
-    ("runs.store",),
+    ("gateway",),
+    ("storage",),
     ("evaluation", "pipelines"),
     ("optimization", "runs"),
     ("workers", "detached"),
-    ("jobs", "backup"),
+    ("jobs",),
+    ("backup",),
     ("integrations",),
     ("server",),
     ("node",),
@@ -44,9 +47,9 @@ DEFERRED = {
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
     "meshnode.core.host.system_info": ("psutil",),
     "meshnode.workers.process_tree": ("psutil",),
-    "meshnode.detached.local_store": ("meshnode.runs.store",),
+    "meshnode.detached.local_store": ("meshnode.storage",),
     "meshnode.models.limits.price_list": ("genai_prices",),
-    "meshnode.runs.store": ("meshnode.runs.store",),
+    "meshnode.storage": ("meshnode.storage",),
     "meshnode.backup.collect": ("meshnode.backup",),
     "meshnode.cluster.invitations.exchange": ("cryptography.x509",),
     "meshnode.server.tls": ("cryptography.x509",),
@@ -76,6 +79,8 @@ ABOVE = (
     "evaluation",
     "optimization",
     "runs",
+    "storage",
+    "gateway",
     "detached",
     "server",
     "integrations",
@@ -243,8 +248,7 @@ def test_meshnode_has_no_import_cycle() -> None:
 
 
 def rank_of(module: str) -> int:
-    path = module.split(".")
-    return RANK.get(".".join(path[1:3]), RANK[path[1]])
+    return RANK[module.split(".")[1]]
 
 
 def test_no_module_imports_a_higher_layer() -> None:

@@ -31,7 +31,7 @@ from meshnode.core.host import file_descriptors
 from meshnode.core.runtime.event_loop import run
 from meshnode.core.runtime.garbage_collection import tune_for_serving
 from meshnode.mesh import Member, MemberChange
-from meshnode.runs.store import default_url, open_runs
+from meshnode.storage import default_url, open_runs
 
 LATENCY_S = 0.25  # at which 1,000 nodes could serve 32,000 examples a second
 PEERS_PYTHON = ".make/peers/bin/python"

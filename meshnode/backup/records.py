@@ -15,7 +15,7 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.models.limits.spend_database import Row, Table
-from meshnode.runs.store.copies import Section
+from meshnode.storage.copies import Section
 
 SIGNATURE = b"meshnode backup 1\n"
 MAX_RECORD_BYTES = 1 << 30

@@ -27,10 +27,10 @@ from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity,
 from meshnode.errors import ConfigError, InvalidInput, StorageError
 from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
-from meshnode.runs.store.runs import check_run_id
-from meshnode.runs.store.sql_copies import SqlCopies
 from meshnode.state.wal import DirectoryLock
 from meshnode.state.wal.epochs import start_epoch
+from meshnode.storage.runs import check_run_id
+from meshnode.storage.sql_copies import SqlCopies
 
 #: Added to each run's fencing epoch, to overtake the owners that it has had since the backup.
 RUN_EPOCH_GAP = 1000

@@ -13,10 +13,10 @@ import msgspec
 
 from meshnode.backup.records import Cursor, RunPage
 from meshnode.errors import InvalidInput
-from meshnode.runs.store import default_url, open_runs
-from meshnode.runs.store.copies import PRUNED, Delta
-from meshnode.runs.store.runs import MESH, PAGE_BYTES, Run, Runs, load_page
-from meshnode.runs.store.sql_copies import SqlCopies
+from meshnode.storage import default_url, open_runs
+from meshnode.storage.copies import PRUNED, Delta
+from meshnode.storage.runs import MESH, PAGE_BYTES, Run, Runs, load_page
+from meshnode.storage.sql_copies import SqlCopies
 
 LISTED = 1000
 

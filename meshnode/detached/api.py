@@ -28,20 +28,21 @@ from meshnode.detached.status import RunStatus as RunStatus
 from meshnode.detached.stored_status import STATUS_PART, StoredStatus, status_in
 from meshnode.detached.submission import Submitter
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
-from meshnode.evaluation.budget import budget_limit, spent_by_run, spent_on
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
+from meshnode.evaluation.spending import spent_by_run, spent_on
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import budget_limit
 from meshnode.optimization.history import KIND as OPTIMISATION
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult, best_state
 from meshnode.optimization.search_space import Trial
-from meshnode.runs.store.copies import Delta, Section
-from meshnode.runs.store.runs import LAST, Finished
-from meshnode.runs.store.trial_rows import TrialRows, best_trial
+from meshnode.storage.copies import Delta, Section
+from meshnode.storage.runs import LAST, Finished
+from meshnode.storage.trial_rows import TrialRows, best_trial
 
 WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0

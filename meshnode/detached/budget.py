@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from consensus.machines.runs import RunRecord
 from meshnode.detached.copy_writer import CopyWriter
-from meshnode.evaluation.budget import account_of_run, charged_usd, commit_budget
 from meshnode.mesh import Mesh
-from meshnode.runs.store.copies import Delta
+from meshnode.models.limits.run_budget import account_of_run, charged_usd, commit_budget
+from meshnode.storage.copies import Delta
 
 EARLIER_USD = "spent_earlier_usd"  # the run setting
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from typing import TypeAlias
 
 from meshnode.errors import StorageError
-from meshnode.runs.store.copies import Delta, Part, Section
+from meshnode.storage.copies import Delta, Part, Section
 
 CHUNK_BYTES = 1 << 20  # every chunk but the last is this long, so an offset gives its number
 

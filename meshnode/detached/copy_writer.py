@@ -17,7 +17,7 @@ from meshnode.detached.messages import WriteCopy
 from meshnode.detached.placement import Placement
 from meshnode.errors import MeshError, StorageError
 from meshnode.mesh import Mesh
-from meshnode.runs.store.copies import Delta, Section, fence_of
+from meshnode.storage.copies import Delta, Section, fence_of
 
 log = structlog.get_logger("meshnode.detached")
 

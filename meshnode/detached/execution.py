@@ -25,9 +25,9 @@ from meshnode.optimization.history import storable
 from meshnode.optimization.reserve import detached_budget
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
 from meshnode.programs.tasks.run_code import CODE, RunCode, stored_code
-from meshnode.runs.store.copies import Delta, Part
-from meshnode.runs.store.runs import Checkpoint, Finished, Point, Run, State
 from meshnode.state.variables import Variables
+from meshnode.storage.copies import Delta, Part
+from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State
 
 T = TypeVar("T")
 

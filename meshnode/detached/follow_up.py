@@ -18,7 +18,7 @@ from meshnode.detached.ownership import RunOwnership
 from meshnode.detached.status import poll_owner, status_of
 from meshnode.detached.stored_status import StoredStatus, load_status, part_in
 from meshnode.errors import MeshError
-from meshnode.evaluation.budget import spent_on
+from meshnode.evaluation.spending import spent_on
 from meshnode.mesh import Mesh
 from meshnode.models.limits.budget_refusals import has_room
 

@@ -12,7 +12,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.dataset import Examples, as_mapping, batches
 from meshnode.optimization.search_space import OneOf, Range, by_name
-from meshnode.runs.store.copies import Part
+from meshnode.storage.copies import Part
 
 RESULT, OPTIONS = 0, 1  # part numbers; the chunks of examples follow
 CHUNK_BYTES = 512 << 10

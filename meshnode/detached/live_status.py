@@ -11,8 +11,8 @@ from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord
 from meshnode.core.live.service import Topic
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.status import RunStatus, status_of
-from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.results import Spent
+from meshnode.evaluation.spending import spent_on
 from meshnode.mesh import Mesh
 
 FETCH_S = 0.5  # while the owner sends nothing: it is starting, unreachable or of an earlier release

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from meshnode.errors import Closed, ConfigError, StorageError
-from meshnode.runs.store import default_url
-from meshnode.runs.store.copies import Delta, Section, StoreInfo
+from meshnode.storage import default_url
+from meshnode.storage.copies import Delta, Section, StoreInfo
 
 if TYPE_CHECKING:
-    from meshnode.runs.store.sql_copies import SqlCopies
+    from meshnode.storage.sql_copies import SqlCopies
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class LocalStore:
 
     def _open(self) -> SqlCopies:
         if self._store is None:
-            from meshnode.runs.store.sql_copies import SqlCopies
+            from meshnode.storage.sql_copies import SqlCopies
 
             try:
                 url = self.url or default_url()

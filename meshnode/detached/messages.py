@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from meshnode.mesh import Request
-from meshnode.runs.store.copies import Delta, Section, StoreInfo
+from meshnode.storage.copies import Delta, Section, StoreInfo
 
 
 class IdentifyStore(Request[StoreInfo], array_like=True, frozen=True):

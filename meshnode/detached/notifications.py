@@ -20,7 +20,7 @@ from meshnode.detached.status import RunStatus
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.models.http_client.pool import HttpConnectionPool
-from meshnode.runs.store.copies import Part
+from meshnode.storage.copies import Part
 
 log = structlog.get_logger("meshnode.detached")
 

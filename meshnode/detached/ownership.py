@@ -32,11 +32,11 @@ from meshnode.errors import (
     TooLarge,
     WorkerCrashed,
 )
-from meshnode.evaluation.budget import account_of_run
 from meshnode.evaluation.wind_down import WindDown, current_wind_down
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
-from meshnode.runs.store.copies import PRUNED, fence_of
+from meshnode.models.limits.run_budget import account_of_run
+from meshnode.storage.copies import PRUNED, fence_of
 
 log = structlog.get_logger("meshnode.detached")
 

@@ -12,8 +12,8 @@ from meshnode.detached.messages import IdentifyStore
 from meshnode.errors import MeshError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Member, Mesh
-from meshnode.runs.store.copies import StoreInfo
 from meshnode.state.replication.steadiness import STEADY, rank
+from meshnode.storage.copies import StoreInfo
 
 FORMAT = SINCE[CreateRun]
 IDENTIFY_S = 10.0  # the first request loads the database library

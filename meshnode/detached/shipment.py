@@ -21,8 +21,8 @@ from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.programs.tasks.run_code import RunCode
 from meshnode.programs.tasks.tool_calls import retry_until_known
-from meshnode.runs.store.copies import Delta, Part, Section
-from meshnode.workers.deploy.project import Project, project_chunks, scan_project
+from meshnode.shipping.project import Project, project_chunks, scan_project
+from meshnode.storage.copies import Delta, Part, Section
 
 MANIFEST = -100_000  # the chunks of the content follow
 #: A stored option that earlier releases reject, so that they never execute a shipped run with their own app.

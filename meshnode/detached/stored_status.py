@@ -18,7 +18,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
 from meshnode.errors import MeshError
 from meshnode.models.limits.budget_refusals import BudgetRefusal
-from meshnode.runs.store.copies import Delta, Part
+from meshnode.storage.copies import Delta, Part
 
 log = structlog.get_logger("meshnode.detached")
 

@@ -41,8 +41,8 @@ from meshnode.optimization.request import prepare as prepare_optimization
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.state_precheck import BuildOnly
 from meshnode.programs.tasks.run_code import CODE
-from meshnode.runs.store.copies import Delta, Part, fence_of
-from meshnode.runs.store.runs import MESH, NAME, Checkpoint, Run, new_run, storable
+from meshnode.storage.copies import Delta, Part, fence_of
+from meshnode.storage.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
 
 log = structlog.get_logger("meshnode.detached")

@@ -28,7 +28,6 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
-from meshnode.evaluation.budget import report_wait_reasons, spent_on, within_budget
 from meshnode.evaluation.conditions import UNRECORDED, facts_of, measurement_warnings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
 from meshnode.evaluation.failures import budget_error_in_reply, budget_error_of
@@ -50,13 +49,15 @@ from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.scoring_batches import ScoringBatches
+from meshnode.evaluation.spending import report_wait_reasons, spent_on
 from meshnode.evaluation.wind_down import on_wind_down
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import within_budget
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT, BatchScore
 from meshnode.recovery import Reason
-from meshnode.runs.store.runs import NAME
+from meshnode.storage.runs import NAME
 
 log = structlog.get_logger("meshnode.evaluation")
 

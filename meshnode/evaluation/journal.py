@@ -17,8 +17,8 @@ from typing import Protocol, TypeAlias, TypeVar
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import to_finished, to_row
-from meshnode.runs.store.runs import Finished
-from meshnode.runs.store.trial_rows import TrialRows
+from meshnode.storage.runs import Finished
+from meshnode.storage.trial_rows import TrialRows
 
 T = TypeVar("T")
 Written: TypeAlias = Callable[[Exception | None], None]

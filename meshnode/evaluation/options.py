@@ -17,7 +17,7 @@ from meshnode.evaluation.metrics.results import Metrics
 from meshnode.evaluation.results import Progress, Row
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.programs.adapters import adapter_for
-from meshnode.runs.store.runs import Runs
+from meshnode.storage.runs import Runs
 
 #: The metric name of a run that only collects predictions. Its rows score 0.
 NO_METRIC = "(none)"

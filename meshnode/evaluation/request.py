@@ -13,7 +13,6 @@ import msgspec
 
 from channels.text import readable
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.budget import budget_limit
 from meshnode.evaluation.budget_check import warn_of_budget_gaps
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import EvaluateOptions, check_metrics, validated
@@ -24,8 +23,9 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import budget_limit
 from meshnode.programs.state_validation import check_values, split_model
-from meshnode.runs.store.runs import NAME, Runs
+from meshnode.storage.runs import NAME, Runs
 
 KIND = "evaluation"
 METRICS = "metrics"  # the setting that lists the metrics, if there are several

@@ -5,7 +5,7 @@
 
 With durability "each_row", a row counts once it is committed, and a failing store fails the run. With "background"
 (autosave), rows count immediately and go to the user's default store, whose failures are retried and never fail the
-run. Autosaved runs are pruned; see `meshnode.runs.store.pruning`.
+run. Autosaved runs are pruned; see `meshnode.storage.pruning`.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, Unknown
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.runs.store import default_url, open_runs
-from meshnode.runs.store.buffered_writer import Autosave
-from meshnode.runs.store.pruning import AUTOSAVED
-from meshnode.runs.store.run_liveness import RunHeartbeat, claim_run
-from meshnode.runs.store.runs import Finished, Run, Runs, RunWriter, State, resolve_run, storable
-from meshnode.runs.store.trial_rows import TrialRows
+from meshnode.storage import default_url, open_runs
+from meshnode.storage.buffered_writer import Autosave
+from meshnode.storage.pruning import AUTOSAVED
+from meshnode.storage.run_liveness import RunHeartbeat, claim_run
+from meshnode.storage.runs import Finished, Run, Runs, RunWriter, State, resolve_run, storable
+from meshnode.storage.trial_rows import TrialRows
 
 Durability: TypeAlias = Literal["each_row", "background"]
 

@@ -21,7 +21,7 @@ from meshnode.evaluation.forward_rows import read_forward
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.programs.tasks.observation import Fact
-from meshnode.runs.store.runs import Finished
+from meshnode.storage.runs import Finished
 
 
 class _Details(msgspec.Struct, array_like=True, frozen=True):

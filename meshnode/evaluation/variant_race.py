@@ -11,7 +11,6 @@ from msgspec.structs import asdict, replace
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches
 from meshnode.evaluation.pinning import PINNED, Pins
@@ -21,6 +20,7 @@ from meshnode.evaluation.request import EvaluationRequest, prepare
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import within_budget
 
 
 class RaceProgress(msgspec.Struct, frozen=True):

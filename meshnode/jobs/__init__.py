@@ -5,9 +5,10 @@
     process       the node's side of a command      supervisor   the process that limits and ends it
     parts         the stored form of a job          reader       reads it from any copy
     log           the bounded, redacted output      files        result files
-    job_secrets   encryption at rest                attempt      the interface of the recording gateway
+    job_secrets   encryption at rest                attempt      an execution's identity and storage
     reuse         an earlier job's responses        workspace    an attempt's folders and variables
     startup       code that runs inside the job     evaluations  the DSPy scores that it reports
+    replay        the gateway that records          notebooks    runs a notebook, with `run_notebook`
 
 Ownership, fencing and copies are those of `meshnode.detached`. A job's rows are its recorded model responses.
 """

@@ -25,7 +25,6 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import can_run_code
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
-from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.jobs import parts
 from meshnode.jobs.execution import Execution, Site
@@ -38,9 +37,10 @@ from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.reuse import reused_rows
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
-from meshnode.runs.store.copies import Delta, fence_of
-from meshnode.runs.store.runs import NAME, Run, new_run, resolve_run
-from meshnode.workers.deploy.project import project_chunks
+from meshnode.models.limits.run_budget import within_budget
+from meshnode.shipping.project import project_chunks
+from meshnode.storage.copies import Delta, fence_of
+from meshnode.storage.runs import NAME, Run, new_run, resolve_run
 
 FOLLOW_S = 0.1
 RESTART_S = 5.0

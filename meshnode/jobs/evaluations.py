@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from meshnode.jobs.startup._meshnode_evaluations import MAX_REPORT_BYTES
 from meshnode.runs.score_history import ScoreRecorder
-from meshnode.runs.store.runs import Checkpoint
+from meshnode.storage.runs import Checkpoint
 
 READ_BYTES = 4 * MAX_REPORT_BYTES
 MAX_READS = 16  # per call, so that a script that floods the file cannot hold up its log

@@ -27,21 +27,24 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
 from meshnode.errors import AppError, MeshError, StorageError
 from meshnode.jobs import files, parts
-from meshnode.jobs.attempt import Attempt, AttemptGateway, OpenGateway, ReplayReport
+from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.evaluations import EvaluationFile
 from meshnode.jobs.job_secrets import unseal
 from meshnode.jobs.log import PAGE_BYTES, JobLog
+from meshnode.jobs.notebooks import NOTEBOOK_PACKAGES, notebook_command
 from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
+from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
 from meshnode.jobs.workspace import STARTUP, Workspace
-from meshnode.runs.store.copies import Delta
-from meshnode.runs.store.run_owner import run_by_us
-from meshnode.runs.store.runs import State
-from meshnode.workers.deploy.notebooks import NOTEBOOK_PACKAGES, notebook_command
-from meshnode.workers.deploy.overlay import Environment
-from meshnode.workers.deploy.project import Project, project_chunks
-from meshnode.workers.deploy.project_cache import ProjectCache
+from meshnode.mesh import Mesh
+from meshnode.models.service import Models
+from meshnode.shipping.overlay import Environment
+from meshnode.shipping.project import Project, project_chunks
+from meshnode.shipping.project_cache import ProjectCache
+from meshnode.storage.copies import Delta
+from meshnode.storage.run_owner import run_by_us
+from meshnode.storage.runs import State
 
 FLUSH_S = 0.1
 EVALUATIONS_S = 1.0
@@ -62,7 +65,8 @@ class Site:
     max_bytes: int
     cache: ProjectCache
     keys: KeyRing | None
-    open_gateway: OpenGateway
+    mesh: Mesh
+    models: Models
     mesh_variables: Callable[[], Mapping[str, str]]
     known_secrets: Callable[[], ConfiguredSecrets]
 
@@ -153,13 +157,14 @@ class Execution:
             attempt = Attempt(
                 run_id=self._run_id,
                 number=self._state.attempts,
-                user="",
                 seed=spec.seed,
                 secrets=secrets,
                 store=self._writer.store,
                 writer=self._writer,
             )
-            gateway = self._gateway = await stack.enter_async_context(site.open_gateway(attempt))
+            gateway = self._gateway = await stack.enter_async_context(
+                open_attempt_gateway(site.models, site.mesh, attempt)
+            )
             self._log.hide(secrets_of(gateway.environment))
             self._activity, self._state.is_running = "", True
             await self._store()  # before the first side effect

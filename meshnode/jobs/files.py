@@ -12,8 +12,8 @@ from pathlib import Path, PurePosixPath
 
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.jobs.reader import ResultFile
-from meshnode.workers.deploy.bundle import File
-from meshnode.workers.deploy.project import Project
+from meshnode.shipping.bundle import File
+from meshnode.shipping.project import Project
 
 MAX_FILES = 10_000
 MAX_BYTES = 1 << 30

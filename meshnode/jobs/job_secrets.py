@@ -17,7 +17,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.jobs.parts import KIND, SECRETS
 from meshnode.mesh import Mesh
-from meshnode.runs.store.copies import Part
+from meshnode.storage.copies import Part
 
 log = structlog.get_logger("meshnode.jobs")
 

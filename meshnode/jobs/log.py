@@ -14,7 +14,7 @@ import msgspec
 
 from meshnode.core.text.redaction import MAX_SECRET_BYTES, Redaction, registered_secrets, secrets_of
 from meshnode.jobs.parts import LOG_PAGES
-from meshnode.runs.store.copies import Part
+from meshnode.storage.copies import Part
 
 PAGE_BYTES = 64 << 10
 HEAD_PAGES = 64

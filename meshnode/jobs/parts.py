@@ -11,7 +11,7 @@ import msgspec
 
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.jobs.attempt import ReplayReport
-from meshnode.runs.store.copies import Part
+from meshnode.storage.copies import Part
 
 KIND = JOB
 

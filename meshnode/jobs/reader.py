@@ -15,9 +15,9 @@ from meshnode.jobs import parts
 from meshnode.jobs.attempt import ReplayReport
 from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
 from meshnode.jobs.parts import JobSpec, JobState
-from meshnode.runs.store.runs import Finished
-from meshnode.workers.deploy.bundle import File
-from meshnode.workers.deploy.project import Project
+from meshnode.shipping.bundle import File
+from meshnode.shipping.project import Project
+from meshnode.storage.runs import Finished
 
 PAGES_PER_READ = 8
 

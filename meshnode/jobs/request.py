@@ -15,11 +15,11 @@ import msgspec
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import Redaction
 from meshnode.errors import InvalidInput, TooLarge
-from meshnode.evaluation.budget import budget_limit
 from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.parts import Restart
-from meshnode.workers.deploy.collect_files import IGNORE_FILE
-from meshnode.workers.deploy.project import Project, scan_project
+from meshnode.models.limits.run_budget import budget_limit
+from meshnode.shipping.collect_files import IGNORE_FILE
+from meshnode.shipping.project import Project, scan_project
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 _SCRIPTS = (".py", ".ipynb")

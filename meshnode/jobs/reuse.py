@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from meshnode.account import Account
 from meshnode.evaluation.stored_row import account_of, with_account
-from meshnode.runs.store.runs import Finished
+from meshnode.storage.runs import Finished
 
 
 def reused_rows(rows: Iterable[Finished]) -> list[Finished]:

@@ -57,7 +57,6 @@ from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.programs.import_guard import refuse_while_loading
-from meshnode.server.gateway.replay.attempt_gateway import open_attempt_gateway
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.state.replication.service import Replication
 from meshnode.state.sessions import Sessions
@@ -281,8 +280,8 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         return models
 
     def _jobs(self, detached: DetachedRuns, models: Models, secured: MeshSecurity | None) -> Jobs:
-        config, open_gateway = self.config, partial(open_attempt_gateway, models, self.mesh)
-        site = partial(job_site, config, self.mesh, secured, open_gateway)
+        config = self.config
+        site = partial(job_site, config, self.mesh, models, secured)
         return Jobs(self.mesh, detached, site, slots=0 if config.accept_apps is None else config.job_slots)
 
     async def _worker_socket(self, models: Models, cache: LmCache | None) -> Mapping[str, str]:

@@ -38,16 +38,17 @@ from meshnode.optimization.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import StoredRun
-from meshnode.runs.store.remote import RemoteRuns
-from meshnode.runs.store.runs import LAST, Run
-from meshnode.server.gateway.loopback_server import loopback_gateway
+from meshnode.server.loopback_gateway import loopback_gateway
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.state.blocking_api import BlockingSession, BlockingVariables
+from meshnode.storage.remote import RemoteRuns
+from meshnode.storage.runs import LAST, Run
 from meshnode.workers.deploy.version_check import warn_of_version_mismatch
 from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
 
 if TYPE_CHECKING:
     from meshnode.evaluation.results import EvaluationResult
+    from meshnode.gateway.http.server import HttpServer
     from meshnode.integrations.dspy.cache_setup import SharedCache
     from meshnode.integrations.dspy.consensus import DemoConsensus
     from meshnode.integrations.dspy.link import Link
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
     from meshnode.optimization.results import OptimizationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
-    from meshnode.server.http_server import HttpServer
 
 log = structlog.get_logger("meshnode")
 

@@ -9,16 +9,16 @@ from consensus.machines.api_keys import ApiKeys
 from meshnode.core.config.node import Config
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import Closed
+from meshnode.gateway.api_key import SharedKey, new_key
+from meshnode.gateway.app import ModelGateway
+from meshnode.gateway.authentication import GatewayKeys
+from meshnode.gateway.http.server import HttpServer, listen
+from meshnode.gateway.response_owners import ResponseOwners
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.addresses import host_of
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
-from meshnode.server.gateway.api_key import SharedKey, new_key
-from meshnode.server.gateway.app import ModelGateway
-from meshnode.server.gateway.authentication import GatewayKeys
-from meshnode.server.gateway.loopback_server import gateway_server
-from meshnode.server.gateway.response_owners import ResponseOwners
-from meshnode.server.http_server import HttpServer, listen
+from meshnode.server.loopback_gateway import gateway_server
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.tls import load_tls
 

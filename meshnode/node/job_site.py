@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.host.user_directories import state_dir
-from meshnode.jobs.attempt import OpenGateway
 from meshnode.jobs.execution import Site
 from meshnode.mesh import Mesh
-from meshnode.workers.deploy.project_cache import ProjectCache
+from meshnode.models.service import Models
+from meshnode.shipping.project_cache import ProjectCache
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
 
 
-def job_site(config: Config, mesh: Mesh, secured: MeshSecurity | None, open_gateway: OpenGateway) -> Site:
+def job_site(config: Config, mesh: Mesh, models: Models, secured: MeshSecurity | None) -> Site:
     """Return a node's site. Without `accept_apps`, it serves only submissions and the jobs that run with `--here`."""
     root = (config.accept_apps or state_dir()).absolute()
 
@@ -42,7 +42,8 @@ def job_site(config: Config, mesh: Mesh, secured: MeshSecurity | None, open_gate
         max_bytes=config.job_disk,
         cache=ProjectCache(root / "cache"),
         keys=None if secured is None else secured.ring,
-        open_gateway=open_gateway,
+        mesh=mesh,
+        models=models,
         mesh_variables=mesh_variables,
         known_secrets=known_secrets,
     )

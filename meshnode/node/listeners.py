@@ -28,11 +28,11 @@ from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
+from meshnode.gateway.http.server import listen
 from meshnode.models.cache import TAG as LM_CACHE_TAG
 from meshnode.models.cache import shard_bytes
 from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, local_address, may_move
 from meshnode.node.admission import INTERNAL_PREFIX
-from meshnode.server.http_server import listen
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity

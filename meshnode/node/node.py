@@ -57,10 +57,10 @@ from meshnode.optimization.request import optimization_request
 from meshnode.programs.app import check_app
 from meshnode.programs.tasks.run_code import RunCode, stored_code
 from meshnode.programs.tasks.tool_calls import call_tool
-from meshnode.runs.store.runs import runs_in_mesh
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
+from meshnode.storage.runs import runs_in_mesh
 from meshnode.workers.deploy.initial_app import load_accepted
 from meshnode.workers.deploy.pinning import deployed_code
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from meshnode.core.config.node import Config
 from meshnode.programs.app import App
-from meshnode.runs.store import default_url
-from meshnode.runs.store.runs import is_generated_id
 from meshnode.server.mesh_runs import MeshRuns
+from meshnode.storage import default_url
+from meshnode.storage.runs import is_generated_id
 
 
 def task_timeout(app: App | None, config: Config, program: str) -> float:

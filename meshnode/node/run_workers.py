@@ -22,8 +22,8 @@ from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE, GatewayAddress
 from meshnode.node.code_pools import CodePools, Workers
 from meshnode.programs.tasks.run_code import OWN_FILES, RunCode
+from meshnode.shipping.project_cache import ProjectCache
 from meshnode.workers.deploy.app_store import AppStore, files_of
-from meshnode.workers.deploy.project_cache import ProjectCache
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.process_host import Interpreter, ProcessHost
 

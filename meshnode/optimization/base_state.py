@@ -13,8 +13,8 @@ from meshnode.mesh import Mesh
 from meshnode.optimization.history import KIND, VERSION, load_trials
 from meshnode.optimization.search_space import State, digest
 from meshnode.programs.state_validation import MODEL
-from meshnode.runs.store import default_url, open_runs
-from meshnode.runs.store.runs import Runs, resolve_run
+from meshnode.storage import default_url, open_runs
+from meshnode.storage.runs import Runs, resolve_run
 
 
 def on_listed_model(base: State, models: Sequence[str]) -> State:

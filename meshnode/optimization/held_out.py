@@ -12,14 +12,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from meshnode.core.serialization import pack
+from meshnode.evaluation.comparison import compare
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.intervals import MeanInterval
 from meshnode.evaluation.racing import shuffled
 from meshnode.evaluation.results import Row
 from meshnode.optimization.results import HeldOut
-from meshnode.runs.comparison import compare
-from meshnode.runs.store.runs import Scored
+from meshnode.storage.runs import Scored
 
 Example: TypeAlias = Mapping[str, Any]
 

@@ -24,7 +24,7 @@ from meshnode.evaluation.results import Spent
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.optimization.results import HeldOut, OptimizationProgress
 from meshnode.optimization.search_space import Trial, best_of
-from meshnode.runs.store.runs import RunReader, State
+from meshnode.storage.runs import RunReader, State
 
 KIND = "optimisation"
 VERSION = "search_version"  # the setting that stores `Space.version`

@@ -22,13 +22,13 @@ from meshnode.core.legacy_errors import reason_of, run_of
 from meshnode.core.task_context import scored_run
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.budget import within_budget
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
 from meshnode.evaluation.racing import Race, Rule, drop_trailing, score_all, shuffled
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
@@ -53,7 +53,7 @@ from meshnode.optimization.tradeoff import trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.programs.state_validation import MODEL
 from meshnode.recovery import Reason, Severity, category_of_name
-from meshnode.runs.store.trial_rows import TEST_TRIALS
+from meshnode.storage.trial_rows import TEST_TRIALS
 
 HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
 REPORT_EVERY_S = 0.5  # while trials run

@@ -37,7 +37,7 @@ from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_
 from meshnode.optimization.state_precheck import check_candidates, check_models, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 from meshnode.programs.state_validation import MODEL
-from meshnode.runs.store.runs import NAME
+from meshnode.storage.runs import NAME
 
 log = structlog.get_logger("meshnode.optimization")
 

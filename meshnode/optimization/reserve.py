@@ -12,8 +12,8 @@ from contextvars import ContextVar
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.budget import account_of_run
 from meshnode.evaluation.results import Spent
+from meshnode.models.limits.run_budget import account_of_run
 
 MAX_SHARE = 0.5  # of the budget
 MARGIN = 1.15

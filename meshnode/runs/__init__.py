@@ -8,8 +8,8 @@
 
 This machine's runs need no node; `node=` reads any run of a mesh. All calls block.
 
-`reader` implements these functions, over the run stores in `store`. It is imported on first use, because it depends on
-the evaluation engine, which writes to those stores.
+`reader` implements these functions, over the run stores in `meshnode.storage`. It is imported on first use, because it
+is slow to import.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ["StoredRun", "find", "load", "newest", "title_of"]
 
-# `from meshnode.runs import store` looks for an attribute before it imports the submodule.
+# `from meshnode.runs import store` looks for an attribute first. `comparison` and `store` are former paths.
 _SUBMODULES = ("comparison", "reader", "rescoring", "score_history", "store")
 
 

@@ -16,6 +16,7 @@ from meshnode.core.host import node_registry
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Unreachable
 from meshnode.evaluation import conditions, forward_rows, request_rows
+from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.metrics.results import Metrics
 from meshnode.evaluation.options import NO_METRIC, RunOptions, check_metrics, check_options
@@ -23,13 +24,12 @@ from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
 from meshnode.evaluation.stored_row import account_of, to_row, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimization.history import KIND, load_trials
-from meshnode.runs.comparison import Comparison, compare, diff_of
 from meshnode.runs.rescoring import Score, rescore, score_here
 from meshnode.runs.score_history import ScoreHistory
-from meshnode.runs.store import default_url, open_runs
-from meshnode.runs.store.remote import RemoteRuns, http_query
-from meshnode.runs.store.run_liveness import run_status
-from meshnode.runs.store.runs import (
+from meshnode.storage import default_url, open_runs
+from meshnode.storage.remote import RemoteRuns, http_query
+from meshnode.storage.run_liveness import run_status
+from meshnode.storage.runs import (
     LAST,
     MESH,
     Finished,
@@ -42,7 +42,7 @@ from meshnode.runs.store.runs import (
     matching_runs,
     resolve_run,
 )
-from meshnode.runs.store.trial_rows import SPAN, TrialRows, all_rows, best_trial
+from meshnode.storage.trial_rows import SPAN, TrialRows, all_rows, best_trial
 from meshnode.usage import Tally, Use
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.tasks.result import TaskError
-from meshnode.runs.store.pruning import AUTOSAVED
-from meshnode.runs.store.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
+from meshnode.storage.pruning import AUTOSAVED
+from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
 
 #: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
 #: Returns what the metrics spent.

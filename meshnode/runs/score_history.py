@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.runs.store.runs import Checkpoint
+from meshnode.storage.runs import Checkpoint
 
 MAX_EVALUATIONS = 2000
 MAX_PROMPT_CHARACTERS = 64 << 10  # for all predictors of one program

@@ -26,11 +26,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from consensus.machines.api_keys import ApiKey
 from meshnode.core.audit import acting_as
 from meshnode.errors import MeshError
+from meshnode.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential
+from meshnode.gateway.error_formats import Refused, status_of
 from meshnode.recovery import Reason
 from meshnode.server.access_rules import SAFE_METHODS, Access, required_access
 from meshnode.server.credentials import Credentials, Principal
-from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential
-from meshnode.server.gateway.error_formats import Refused, status_of
 
 HEADERS = {
     "cache-control": "no-store",

@@ -21,10 +21,10 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshnode.errors import MeshError, OutcomeUnknown, Overloaded
+from meshnode.gateway.authentication import GatewayKeys
+from meshnode.gateway.http.capacity import RequestLimiter, capacity
 from meshnode.server.access_control import AccessControl, GatewayApp
-from meshnode.server.capacity import RequestLimiter, capacity
 from meshnode.server.credentials import Credentials
-from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.health import why_not_ready
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_response, mesh_error_response

@@ -16,9 +16,9 @@ from typing import NamedTuple
 from starlette.requests import cookie_parser
 
 from consensus.machines.api_keys import ApiKey
+from meshnode.gateway.authentication import GatewayKeys, bearer_of, has_credential
+from meshnode.gateway.key_scope import programs_of
 from meshnode.server.access_rules import Access
-from meshnode.server.gateway.authentication import GatewayKeys, bearer_of, has_credential
-from meshnode.server.gateway.key_scope import programs_of
 
 SESSION_LIFETIME_S = 12 * 3600
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from meshnode.core.host import failed_writes
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.runs.store.disk_space import why_full
 from meshnode.server.node_protocol import ServedNode
+from meshnode.storage.disk_space import why_full
 from meshnode.usage import FAILING
 
 _NOT_SERVING = {

@@ -16,7 +16,7 @@ from pathlib import Path
 from starlette.requests import Request
 
 from meshnode.errors import MeshError
-from meshnode.server.gateway.authentication import GatewayKeys, has_credential
+from meshnode.gateway.authentication import GatewayKeys, has_credential
 
 _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
 

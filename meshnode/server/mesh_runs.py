@@ -14,11 +14,11 @@ from consensus.machines.runs import RunRecord
 from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Request
-from meshnode.runs.store.remote import RemoteRuns
-from meshnode.runs.store.run_liveness import MESH_STATUS
-from meshnode.runs.store.runs import LAST, NAME, is_generated_id
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
+from meshnode.storage.remote import RemoteRuns
+from meshnode.storage.run_liveness import MESH_STATUS
+from meshnode.storage.runs import LAST, NAME, is_generated_id
 
 QUERY_TIMEOUT_S = 30.0
 LIST_S = 2.0  # a node that takes longer is left out of the list

@@ -13,9 +13,9 @@ from meshnode.state.variables import Variables
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
+    from meshnode.gateway.api_key import SharedKey
     from meshnode.models.service import Models
     from meshnode.optimization.promotion import Programs
-    from meshnode.server.gateway.api_key import SharedKey
 
 
 class Events(Protocol):

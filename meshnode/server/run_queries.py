@@ -17,6 +17,7 @@ from msgspec.structs import asdict
 from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.conditions import labelled
 from meshnode.evaluation.labels import SAMPLE_ROWS, label_fields, split
 from meshnode.evaluation.options import NO_METRIC
@@ -31,11 +32,10 @@ from meshnode.optimization.search_space import Trial
 from meshnode.optimization.tradeoff import trade_offs
 from meshnode.programs.state_validation import MODEL
 from meshnode.runs import StoredRun, title_of
-from meshnode.runs.comparison import Pair
-from meshnode.runs.store import default_url, open_runs
-from meshnode.runs.store.remote import read_records
-from meshnode.runs.store.run_liveness import PROGRESS, resume_hint, run_status
-from meshnode.runs.store.runs import (
+from meshnode.storage import default_url, open_runs
+from meshnode.storage.remote import read_records
+from meshnode.storage.run_liveness import PROGRESS, resume_hint, run_status
+from meshnode.storage.runs import (
     MESH,
     NAME,
     Finished,
@@ -46,7 +46,7 @@ from meshnode.runs.store.runs import (
     matching_runs,
     no_such_run,
 )
-from meshnode.runs.store.trial_rows import TrialRows
+from meshnode.storage.trial_rows import TrialRows
 from meshnode.usage import Use
 
 CELL = 240  # maximum characters in a table cell
@@ -82,7 +82,7 @@ def execute_query(query: str, params: Mapping[str, str], meshes: Meshes) -> Any:
 
 
 def records(params: Mapping[str, str], meshes: Meshes = None) -> Any:
-    """Return a page of a run in the store's own format; see `meshnode.runs.store.remote`."""
+    """Return a page of a run in the store's own format; see `meshnode.storage.remote`."""
     with _store() as store:
         return read_records(store, _find(store, params["run"], meshes).run, params)
 

@@ -36,7 +36,7 @@ from meshnode.workers.assignment import Assignment
 from meshnode.workers.build_failures import BuildFailures
 from meshnode.workers.health_timer import HealthTimer
 from meshnode.workers.hosts import Host, ThreadHost
-from meshnode.workers.jobs import Job, Limits, digest_of, may_queue
+from meshnode.workers.pool_records import Job, Limits, digest_of, may_queue
 from meshnode.workers.process_host import host_for
 from meshnode.workers.protocol import (
     MAX_ATTEMPTS,

@@ -21,7 +21,7 @@ import structlog
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import AppError, MeshError
 from meshnode.workers.hosts import Host
-from meshnode.workers.jobs import Limits
+from meshnode.workers.pool_records import Limits
 from meshnode.workers.process_stats import free_bytes
 from meshnode.workers.protocol import Ping, Ready, Stop
 from meshnode.workers.supervised_worker import SupervisedWorker, WorkerPosition

@@ -15,7 +15,7 @@ from meshnode.errors import MeshError, MeshTimeout
 from meshnode.programs.tasks.model_requests import TaskRequests, task_requests
 from meshnode.programs.tasks.timeouts import UNDECLARED, ProgramTimeouts, build_s, run_timeout_error
 from meshnode.workers.assignment import Assignment
-from meshnode.workers.jobs import Job
+from meshnode.workers.pool_records import Job
 from meshnode.workers.process_stats import read_jobs
 from meshnode.workers.protocol import Extend, RunTool
 from meshnode.workers.supervised_worker import SupervisedWorker

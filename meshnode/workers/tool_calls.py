@@ -15,7 +15,7 @@ from meshnode.errors import BudgetUsedUp, Closed, MeshError, MeshTimeout, from_f
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.result import TaskError
 from meshnode.workers.hosts import Worker
-from meshnode.workers.jobs import Job
+from meshnode.workers.pool_records import Job
 from meshnode.workers.protocol import Run, Task, ToolCall, ToolResult
 
 BACKSTOP_S = 2.0  # lets the worker time the run out first, so that the caller gets a timeout and not a tool's error

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.core.host.file_descriptors import raise_limit
-from meshnode.server.capacity import capacity
+from meshnode.gateway.http.capacity import capacity
 from tests.e2e.conftest import Cluster
 from tests.meshnode.models.stub import Stub, completion
 from tests.support.certificates import write_certificate

@@ -11,12 +11,12 @@ import pytest
 
 from benchmarks.jobs import model
 from meshnode.core.config.vendors import VENDORS
-from meshnode.evaluation.budget import budget_limit
+from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
 from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
+from tests.meshnode.gateway.vendors import TEXT, vendor_response
+from tests.meshnode.jobs.replay.conftest import RUN, Job, job  # noqa: F401 - fixture
 from tests.meshnode.models.stub import RecordedRequest, Write, events, whole
-from tests.meshnode.server.gateway.replay.conftest import RUN, Job, job  # noqa: F401 - fixture
-from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)  # each script imports several SDKs, which is slow under load

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.jobs import model
 from tests.acceptance.test_jobs import vendor as vendor
 from tests.e2e.conftest import COMMANDS, Cluster, get
-from tests.meshnode.workers.deploy.wheels import local_index, write_files
+from tests.meshnode.shipping.wheels import local_index, write_files
 from tests.support.waiting import wait_until
 
 #: Its first rows run immediately, and the others once the gate exists.

@@ -19,8 +19,8 @@ import pytest
 
 from tests.acceptance.browser.test_page import PATIENCE_MS, chromium
 from tests.e2e.conftest import ROOT, Cluster
+from tests.meshnode.gateway.test_personal_keys import CHAT, Team
 from tests.meshnode.models.stub import Stub, chunk
-from tests.meshnode.server.gateway.test_personal_keys import CHAT, Team
 from tests.support.certificates import write_certificate
 from tests.support.ports import free_base
 from tests.support.waiting import wait_until

@@ -25,5 +25,5 @@ def test_an_old_module_is_an_attribute_without_an_import(monkeypatch):
 
 
 def test_a_missing_submodule_is_reported_by_the_requested_path():
-    with pytest.raises(ModuleNotFoundError, match=r"meshnode\.storage\.missing"):
-        import_module("meshnode.storage.missing")
+    with pytest.raises(ModuleNotFoundError, match=r"meshnode\.runs\.store\.missing"):
+        import_module("meshnode.runs.store.missing")

@@ -10,7 +10,7 @@ import pytest
 import meshnode
 from meshnode.models.embedded.server import running
 from meshnode.runs import KeptRun
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.compatibility.app import app
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.write_store import chat_status

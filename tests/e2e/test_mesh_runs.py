@@ -9,7 +9,7 @@ import pytest
 import meshnode
 import meshnode.runs
 from meshnode.errors import InvalidInput
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.e2e.conftest import Cluster, get
 
 

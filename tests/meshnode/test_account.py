@@ -6,8 +6,8 @@ from meshnode.account import MAX_STEP_BYTES, MAX_STEPS, Account, AccountRecorder
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.stored_row import to_finished
 from meshnode.runs import load
-from meshnode.runs.store import open_runs
 from meshnode.server.run_queries import rows
+from meshnode.storage import open_runs
 from meshnode.usage import Use
 from tests.meshnode.models.stub import Stub, completion
 

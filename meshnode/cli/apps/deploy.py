@@ -23,7 +23,7 @@ from meshnode.errors import AppError, MeshError
 
 if TYPE_CHECKING:
     from meshnode.core.config.secrets import ConfiguredSecrets
-    from meshnode.workers.deploy.bundle import File
+    from meshnode.shipping.bundle import File
 
 _on = host_option("Only this host; repeat for more. [all that accept apps]", "--to", multiple=True)
 _tag = click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only hosts with this tag; repeat for more.")
@@ -59,7 +59,7 @@ def push(
     Secrets, virtual environments and files matched by .gitignore are excluded. In .meshnodeignore, add more patterns,
     or "!name" to include a file anyway. Exit 1 if a host rejects the app.
     """
-    from meshnode.workers.deploy.collect_files import gather
+    from meshnode.shipping.collect_files import gather
     from meshnode.workers.deploy.reload import TIMEOUT_S
 
     files, excluded = gather(folder, local_secrets(node, dry_run=dry_run))

@@ -34,7 +34,7 @@ from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
 from meshnode.programs.app import load_app
 from meshnode.recovery import Reason
-from meshnode.runs.store import default_url
+from meshnode.storage import default_url
 
 
 class InProcessProgramClient(ProgramClient):

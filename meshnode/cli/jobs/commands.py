@@ -165,7 +165,7 @@ def _report(packed: Package) -> None:
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:
     import msgspec
 
-    from meshnode.workers.deploy.project import project_chunks
+    from meshnode.shipping.project import project_chunks
 
     def body() -> Iterator[bytes]:
         yield msgspec.json.encode(packed.request) + b"\n"

@@ -20,7 +20,7 @@ from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.jobs.output import finish_job, write_output
 from meshnode.core.config.vendors import VENDORS
 from meshnode.errors import MeshError
-from meshnode.evaluation.budget import spent_on
+from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.api import download
 from meshnode.jobs.request import Package
 from meshnode.node import Node

@@ -147,7 +147,7 @@ def optimize(
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
-    from meshnode.runs.store import default_url
+    from meshnode.storage import default_url
 
     check_app_flags(node)
     check_detach(detach, {"--resume": settings["run"], "--out": out, "--runs": url}, notify)

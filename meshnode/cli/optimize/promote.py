@@ -70,7 +70,7 @@ def _from_file(source: str) -> dict[str, Any]:
 
 
 def _from_run(program: str, run: str, url: str | None, node: MeshConnection) -> dict[str, Any]:
-    from meshnode.runs.store.run_liveness import run_status
+    from meshnode.storage.run_liveness import run_status
 
     with load_run(run, url, node if url is None else None) as stored:
         if stored.run.kind == "dspy":

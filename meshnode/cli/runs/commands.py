@@ -28,7 +28,7 @@ from meshnode.errors import InvalidInput
 if TYPE_CHECKING:
     from meshnode.runs import StoredRun
     from meshnode.runs.score_history import ScoreHistory
-    from meshnode.runs.store.runs import Run, Runs
+    from meshnode.storage.runs import Run, Runs
     from meshnode.usage import Use
 
 PROMPTS = 10  # the best prompts listed for a job or a DSPy session
@@ -52,7 +52,7 @@ for _command in (*run_control.COMMANDS, rescore):
 def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """List runs, the newest first."""
     from meshnode.runs import title_of
-    from meshnode.runs.store.run_liveness import resume_hint, run_status
+    from meshnode.storage.run_liveness import resume_hint, run_status
 
     found = newest_runs(limit, url, node)
     if as_json:
@@ -72,7 +72,7 @@ def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) 
         print_status("this mesh has no stored runs")
     else:
         from meshnode.core.text.redaction import hide_in_text
-        from meshnode.runs.store import default_url
+        from meshnode.storage import default_url
 
         location = hide_in_text(url or default_url())
         print_status(f"no runs are stored in {location}; --node NAME and `meshnode dashboard` show the runs of a mesh")
@@ -95,7 +95,7 @@ def show(
     """
     import msgspec
 
-    from meshnode.runs.store.run_liveness import resume_hint
+    from meshnode.storage.run_liveness import resume_hint
 
     with load_run(run, url, node) as stored:
         if rows or failed or worst is not None:
@@ -167,7 +167,7 @@ def export(run: str, out: Path, url: str | None, node: MeshConnection, as_json: 
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.common.table_output import TableOutput, table_format
-    from meshnode.runs.store.run_liveness import run_status
+    from meshnode.storage.run_liveness import run_status
 
     table_format(out)
     check_outputs({"--out": out})
@@ -196,7 +196,7 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     """Delete old runs with all their rows."""
     from pydantic import ByteSize, TypeAdapter, ValidationError
 
-    from meshnode.runs.store.pruning import prune as forget
+    from meshnode.storage.pruning import prune as forget
 
     if older_than is None and max_size is None:
         raise click.UsageError("specify which runs to delete: --older-than DAYS, --max-size SIZE, or both")
@@ -246,9 +246,9 @@ def _print(
     from meshnode.evaluation.conditions import labelled, mixed
     from meshnode.evaluation.pinning import PINNED
     from meshnode.runs import title_of
-    from meshnode.runs.store.pruning import AUTOSAVED
-    from meshnode.runs.store.run_liveness import MESH_STATUS, run_status
-    from meshnode.runs.store.runs import MESH
+    from meshnode.storage.pruning import AUTOSAVED
+    from meshnode.storage.run_liveness import MESH_STATUS, run_status
+    from meshnode.storage.runs import MESH
 
     hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
     summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
@@ -337,7 +337,7 @@ def _curve(stored: StoredRun) -> tuple[list[tuple[float, float]], str]:
 
 @contextmanager
 def _store(url: str | None) -> Iterator[Runs]:
-    from meshnode.runs.store import default_url, open_runs
+    from meshnode.storage import default_url, open_runs
 
     store = open_runs(url or default_url())
     try:
@@ -350,7 +350,7 @@ def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
     from meshnode.runs import title_of
-    from meshnode.runs.store.run_liveness import run_status
+    from meshnode.storage.run_liveness import run_status
 
     return {**msgspec.to_builtins(run), "program": title_of(run), "standing": run_status(run)}
 

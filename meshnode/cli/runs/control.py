@@ -190,8 +190,8 @@ def _detached_path(run: str, node: MeshConnection) -> str:
 def _attached_status(run_id: str, node: MeshConnection) -> dict[str, Any]:
     import msgspec
 
-    from meshnode.runs.store.run_liveness import run_status
-    from meshnode.runs.store.runs import NAME, Run
+    from meshnode.storage.run_liveness import run_status
+    from meshnode.storage.runs import NAME, Run
 
     run = msgspec.convert(get(node, f"/data/runs/{run_id}/records"), Run)
     figures = {key: (run.summary or {}).get(key) for key in ("score", "examples", "failed")}

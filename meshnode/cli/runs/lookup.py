@@ -11,7 +11,7 @@ from meshnode.errors import InvalidInput, Unreachable
 
 if TYPE_CHECKING:
     from meshnode.runs import StoredRun
-    from meshnode.runs.store.runs import Run
+    from meshnode.storage.runs import Run
 
 
 def load_run(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:

@@ -14,9 +14,9 @@ from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
+    from meshnode.evaluation.comparison import Comparison
     from meshnode.evaluation.results import Row
     from meshnode.runs import StoredRun
-    from meshnode.runs.comparison import Comparison
 
 RETRY_HINT = "run them again with --resume RUN --retry-failed"
 

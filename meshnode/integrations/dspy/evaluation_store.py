@@ -25,7 +25,7 @@ from meshnode.integrations.dspy.compiled_state import state_of
 from meshnode.integrations.dspy.proxy import program_of
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 from meshnode.programs.tasks.result import TaskError
-from meshnode.runs.store.runs import MESH, NAME
+from meshnode.storage.runs import MESH, NAME
 
 log = structlog.get_logger("meshnode.dspy")
 

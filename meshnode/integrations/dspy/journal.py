@@ -27,8 +27,8 @@ from meshnode.evaluation.run_writer import OpenRun
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
 from meshnode.programs.tasks.result import TaskError
 from meshnode.runs.score_history import ScoreRecorder
-from meshnode.runs.store.runs import Finished, check_run_id
-from meshnode.runs.store.trial_rows import all_rows
+from meshnode.storage.runs import Finished, check_run_id
+from meshnode.storage.trial_rows import all_rows
 
 
 def key_of(example: bytes, state: bytes) -> bytes:

@@ -14,14 +14,14 @@ import dspy
 import structlog
 
 from meshnode.errors import MeshError
-from meshnode.evaluation.budget import within_budget
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy_metering import UNPRICED, why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, charging_to
 from meshnode.mesh import Mesh
 from meshnode.models.limits.price_list import find_listed
-from meshnode.runs.store.runs import runs_in_mesh
+from meshnode.models.limits.run_budget import within_budget
+from meshnode.storage.runs import runs_in_mesh
 
 log = structlog.get_logger("meshnode.dspy")
 

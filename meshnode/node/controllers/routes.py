@@ -18,12 +18,12 @@ from starlette.routing import Route
 from meshnode.core.audit import audit
 from meshnode.core.fan_out import MAX_POLLED, request_all
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
 from meshnode.mesh import Request as Question
 from meshnode.node.controllers.engine import plain
 from meshnode.node.controllers.service import Advice, ConfigureController, GetAdvice, ResolveDecision
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

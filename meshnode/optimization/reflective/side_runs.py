@@ -25,7 +25,7 @@ from meshnode.optimization.reflective.reflection_tasks import Reflection, run_re
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.search_space import State
 from meshnode.optimization.trial_runner import TrialRunner
-from meshnode.runs.store.trial_rows import SIDE_TRIALS
+from meshnode.storage.trial_rows import SIDE_TRIALS
 
 REFLECTION_TIMEOUT_S = 600.0  # at least; reasoning models take minutes
 

@@ -15,14 +15,14 @@ from starlette.routing import Route
 from consensus.machines.api_keys import AddKey, ApiKey, Command, RevokeKey
 from meshnode.core.audit import audit
 from meshnode.errors import InvalidInput, OutcomeUnknown
+from meshnode.gateway.api_key import new_key
+from meshnode.gateway.authentication import new_personal_key
+from meshnode.gateway.http.request_body import parse_body
+from meshnode.gateway.key_scope import models_of, programs_of, scope_of
 from meshnode.recovery import Reason
 from meshnode.server.access_rules import AccessRoute
-from meshnode.server.gateway.api_key import new_key
-from meshnode.server.gateway.authentication import new_personal_key
-from meshnode.server.gateway.key_scope import models_of, programs_of, scope_of
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

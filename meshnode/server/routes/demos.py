@@ -17,12 +17,12 @@ from starlette.routing import Route
 
 from meshnode.core.serialization import pack
 from meshnode.errors import MeshError
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.messages import GetRecentRounds
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes import node_of
 

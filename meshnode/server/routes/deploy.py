@@ -21,12 +21,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.core.audit import audit
+from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.mesh import Mesh
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import decode_body, read_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
-from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, file_of
+from meshnode.shipping.bundle import MAX_BYTES, MAX_FILES, file_of
 from meshnode.workers.deploy.reload import reload, reload_all
 from meshnode.workers.deploy.sender import HostResult, deploy_statuses, push, roll_back
 

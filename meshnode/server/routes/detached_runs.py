@@ -27,12 +27,12 @@ from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
 from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
+from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.jobs.reader import JobResult
 from meshnode.optimization.history import KIND as OPTIMISATION
 from meshnode.optimization.results import OptimizationResult
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
-from meshnode.server.request_body import decode_body, read_body
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes import node_of
 from meshnode.server.routes.evaluate import LineBody, decode_options, read_examples

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from meshnode.server.request_body import parse_body
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

@@ -27,9 +27,9 @@ from meshnode.core.text.json_text import from_json
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
-from meshnode.runs.store import default_url
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_body, status_of, to_json
+from meshnode.storage import default_url
 
 MAX_LINE_BYTES = 16 * 1024 * 1024
 QUEUED_CHUNKS = 4

@@ -11,8 +11,8 @@ from starlette.routing import Route
 
 from meshnode.cluster.relay.routes import describe_route
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

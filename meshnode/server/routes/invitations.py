@@ -14,9 +14,9 @@ from meshnode.cluster.invitations.service import create_invitation, list_invitat
 from meshnode.cluster.invitations.store import Invitation
 from meshnode.cluster.invitations.token import parse_token
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
 from meshnode.server.access_rules import AccessRoute
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

@@ -19,8 +19,8 @@ from starlette.routing import Route
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, TooLarge
+from meshnode.gateway.http.request_body import BODY_SILENCE_S
 from meshnode.jobs.request import JobRequest
-from meshnode.server.request_body import BODY_SILENCE_S
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

@@ -10,9 +10,9 @@ from starlette.routing import Route
 from consensus.machines.runs import UNFINISHED
 from meshnode.cluster.security.key_rotation import participants, rotate_key
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.jobs.parts import KIND
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

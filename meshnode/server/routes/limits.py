@@ -21,6 +21,7 @@ from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
 from meshnode.core.audit import audit
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
 from meshnode.models.limits.quota_waiters import quota_waiters
 from meshnode.models.limits.remove_limit import end
@@ -32,7 +33,6 @@ from meshnode.models.limits.spend_replication import spend_report
 from meshnode.models.limits.user_accounts import USER
 from meshnode.models.routing.advertisements import Offer
 from meshnode.server.persistence_warning import persistence_warning
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

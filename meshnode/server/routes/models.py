@@ -4,7 +4,7 @@ GET /models           each endpoint with its node and statistics
 POST /models/reload   reloads this node's model configuration
 POST /models/check    probes the endpoints [[node id, model], …] with one token each and reports failures
 
-Inference requests go to `meshnode.server.gateway`.
+Inference requests go to `meshnode.gateway`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from starlette.routing import Route
 from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import MeshError
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.models.endpoints.remote import ModelRequest, ResponsePart, use_node_name
 from meshnode.models.request_types import Call
 from meshnode.models.routing.advertisements import Offer
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

@@ -13,11 +13,11 @@ from starlette.routing import Route
 
 from meshnode.core.text.redaction import hide_secrets
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.cancellation import Cancellable
 from meshnode.server.health import why_not_ready
 from meshnode.server.prometheus import exporter
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 from meshnode.server.status.node_reports import fetch_report, health_report

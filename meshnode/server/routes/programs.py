@@ -15,11 +15,11 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.budget_check import budget_gaps
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
+from meshnode.gateway.http.request_body import parse_body
+from meshnode.gateway.key_scope import may_call, programs_of
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.cancellation import Cancellable
-from meshnode.server.gateway.key_scope import may_call, programs_of
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import error_response, json_response
 from meshnode.server.routes import node_of
 from meshnode.server.status.node_status import GetNodeStatus

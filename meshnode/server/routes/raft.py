@@ -14,8 +14,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.errors import InvalidInput, NoLeader
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 from meshnode.state.replication.messages import RaftAdminRequest

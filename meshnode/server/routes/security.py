@@ -11,8 +11,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.server.exposure import exposures
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 

@@ -17,9 +17,9 @@ from starlette.routing import Route
 from meshnode.core.audit import audit
 from meshnode.core.text.parse_values import parse_typed
 from meshnode.errors import InvalidInput
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Consistency
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.request_body import parse_body
 from meshnode.server.responses import error_response, json_response, to_json
 from meshnode.server.routes import node_of
 

@@ -32,7 +32,7 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
 from meshnode.errors import ConfigError, InvalidInput, MeshError
-from meshnode.workers.deploy.bundle import File, check, digest_of
+from meshnode.shipping.bundle import File, check, digest_of
 
 STATE = "state.json"
 LOCK = "lock"

@@ -19,8 +19,8 @@ from channels.transport import ChannelName
 from consensus.machines.runs import UNFINISHED
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
+from meshnode.shipping.bundle import File
 from meshnode.workers.deploy.app_store import AppStore, Deployment, FileChanges
-from meshnode.workers.deploy.bundle import File
 from meshnode.workers.deploy.reload import Reloaded
 
 if TYPE_CHECKING:

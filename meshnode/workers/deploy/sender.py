@@ -11,7 +11,7 @@ import msgspec
 from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
-from meshnode.workers.deploy.bundle import File, check
+from meshnode.shipping.bundle import File, check
 from meshnode.workers.deploy.receiver import (
     NOT_ACCEPTING,
     DeployApp,

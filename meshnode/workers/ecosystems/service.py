@@ -30,8 +30,8 @@ from meshnode.usage import Tally
 from meshnode.workers.ecosystems.calls import EcosystemCalls
 from meshnode.workers.ecosystems.messages import CallRole, GetRoleStatus, RestartRole, RoleReply, RunRole
 from meshnode.workers.ecosystems.role_processes import RoleProcesses
-from meshnode.workers.jobs import Limits
 from meshnode.workers.pool import WorkerPool
+from meshnode.workers.pool_records import Limits
 from meshnode.workers.program_session import CALL_ROLE
 from meshnode.workers.protocol import Task
 

@@ -14,9 +14,9 @@ from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.stored_row import to_finished
-from meshnode.runs.store import open_runs
-from meshnode.runs.store.run_owner import OWNER_KEY
-from meshnode.runs.store.runs import Finished
+from meshnode.storage import open_runs
+from meshnode.storage.run_owner import OWNER_KEY
+from meshnode.storage.runs import Finished
 from tests.acceptance.browser.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster

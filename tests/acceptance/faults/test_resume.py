@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.runs import StoredRun
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer

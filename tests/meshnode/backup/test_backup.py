@@ -16,9 +16,9 @@ from meshnode.backup.records import SIGNATURE, DamagedBackup, End, Header, Recor
 from meshnode.backup.restore import restore_backup, verify_backup
 from meshnode.cli.admin.backup import restore
 from meshnode.errors import ConfigError, InvalidInput
-from meshnode.runs.store import open_runs
-from meshnode.runs.store.runs import MESH, Finished, all_runs
 from meshnode.state.wal import DirectoryInUse
+from meshnode.storage import open_runs
+from meshnode.storage.runs import MESH, Finished, all_runs
 
 HEADER = Header("m" * 32, time.time(), "0", 3, b"", b"aa\n")
 STATE = [StateChunk(chunk) for chunk in Machine().snapshot()]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from meshnode.optimization.history import load_trials
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 

@@ -11,7 +11,7 @@ from meshnode.cluster.security.certificates import make_authority
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.errors import ConfigError, MeshError
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 
 APP = """
 import atexit, os, sys, meshnode

@@ -1,7 +1,7 @@
 """The output of `meshnode runs show`."""
 
 from meshnode.cli.runs.commands import _print
-from meshnode.runs.store.runs import Run
+from meshnode.storage.runs import Run
 
 RUN = Run(
     run_id="r1",

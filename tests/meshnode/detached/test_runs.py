@@ -25,8 +25,8 @@ from meshnode.detached.api import RunHandle
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
 from meshnode.node import listeners
 from meshnode.optimization.search_space import Range
-from meshnode.runs.store import open_runs
-from meshnode.runs.store.pruning import prune
+from meshnode.storage import open_runs
+from meshnode.storage.pruning import prune
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.support.waiting import until
 

@@ -4,8 +4,8 @@ import pytest
 
 import meshnode
 from meshnode.runs import load, newest
-from meshnode.runs.store.buffered_writer import Autosave
-from meshnode.runs.store.pruning import AUTOSAVED
+from meshnode.storage.buffered_writer import Autosave
+from meshnode.storage.pruning import AUTOSAVED
 from tests.e2e.app import app
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from meshnode.cli.runs.rows import format_spend
-from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.results import EvaluationResult
+from meshnode.evaluation.spending import spent_on
 from meshnode.models.limits.spend_records import SpendTotal
 from meshnode.models.routing.advertisements import GetOffers, NodeOffers, Offer
 

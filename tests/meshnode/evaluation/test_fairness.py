@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import meshnode
-from meshnode.workers.jobs import Job, may_queue
+from meshnode.workers.pool_records import Job, may_queue
 from meshnode.workers.protocol import Run, Task
 from tests.support.waiting import until
 

@@ -28,8 +28,8 @@ from meshnode.evaluation.results import EvaluationResult, Progress, Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.stored_row import to_stored_row
-from meshnode.runs.store import Runs, default_url, open_runs
-from meshnode.runs.store.runs import Finished, StorageError
+from meshnode.storage import Runs, default_url, open_runs
+from meshnode.storage.runs import Finished, StorageError
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, mesh_of, until
 
 ROOT = Path(__file__).parents[3]
@@ -201,7 +201,7 @@ COORDINATOR = textwrap.dedent(
     """
     import asyncio, os, sys
     from meshnode.evaluation.coordinator import evaluate
-    from meshnode.runs.store import open_runs
+    from meshnode.storage import open_runs
     from meshnode.core.serialization import pack, unpack
     from tests.meshnode.evaluation.mesh import as_mesh, mesh_of
 

@@ -16,7 +16,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachab
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.metrics.results import measure
 from meshnode.runs.rescoring import score_here
-from meshnode.runs.store import default_url, open_runs
+from meshnode.storage import default_url, open_runs
 from tests.meshnode.evaluation.mesh import as_mesh, double, examples, mesh_of
 from tests.meshnode.nodes import Nodes
 from tests.support.waiting import until

@@ -7,7 +7,7 @@ import pytest
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.jobs import files
 from meshnode.jobs.reader import ResultFile
-from meshnode.workers.deploy.project import scan_project
+from meshnode.shipping.project import scan_project
 
 
 def entry(path, data):

@@ -9,7 +9,7 @@ from meshnode.jobs import parts
 from meshnode.jobs.api import follow_log
 from meshnode.jobs.log import JobLog
 from meshnode.jobs.reader import JobReader
-from meshnode.runs.store.copies import Delta, Part
+from meshnode.storage.copies import Delta, Part
 
 SECRET = "correct horse 42"
 

@@ -4,13 +4,13 @@ import json
 from contextlib import suppress
 
 from meshnode.errors import BudgetUsedUp
-from meshnode.evaluation.budget import spent_on
+from meshnode.evaluation.spending import spent_on
 from meshnode.jobs import execution
+from meshnode.jobs.replay import attempt_gateway
 from meshnode.models.request_types import Call, Origin
-from meshnode.server.gateway.replay import attempt_gateway
+from tests.meshnode.jobs.replay.conftest import sample
 from tests.meshnode.jobs.test_jobs import lab, log_of, started  # noqa: F401 - fixture
 from tests.meshnode.models.stub import Stub, silence
-from tests.meshnode.server.gateway.replay.conftest import sample
 from tests.support.waiting import until
 
 #: Each prompt depends on the previous response and on an unseeded random number.

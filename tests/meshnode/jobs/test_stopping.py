@@ -9,8 +9,8 @@ import pytest
 from consensus.machines.runs import ControlRun
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.jobs import api, files
+from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.request import package
-from meshnode.server.gateway.replay import attempt_gateway
 from meshnode.server.routes.detached_runs import _result_lines
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import started

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from meshnode.core import fan_out
 from meshnode.core.live.messages import EXPIRY_S, REFRESH_S
 from meshnode.core.live.service import LiveValues
-from meshnode.evaluation.budget import spent_on
+from meshnode.evaluation.spending import spent_on
 from meshnode.mesh import Member
 from meshnode.models.endpoints import live_load
 from meshnode.models.endpoints.live_load import LiveEndpointLoad

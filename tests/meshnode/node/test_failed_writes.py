@@ -14,9 +14,9 @@ from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.request_types import Origin, Usage
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from meshnode.runs import load, newest
-from meshnode.runs.store import buffered_writer, open_runs
-from meshnode.runs.store.pruning import prune
-from meshnode.workers.deploy.installer import _Uv
+from meshnode.shipping.installer import _Uv
+from meshnode.storage import buffered_writer, open_runs
+from meshnode.storage.pruning import prune
 from tests.e2e.app import app
 from tests.support.waiting import until
 

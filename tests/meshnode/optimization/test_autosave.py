@@ -7,8 +7,8 @@ from meshnode.optimization import registry
 from meshnode.optimization.history import load_trials
 from meshnode.optimization.strategies import RandomSearch
 from meshnode.runs import load, newest
-from meshnode.runs.store import open_runs
-from meshnode.runs.store.pruning import AUTOSAVED
+from meshnode.storage import open_runs
+from meshnode.storage.pruning import AUTOSAVED
 from tests.e2e.app import app
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
@@ -65,7 +65,7 @@ async def test_store_failure_only_affects_autosave(tmp_path, monkeypatch):
         raise OSError("disk full")
 
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/runs")
-    monkeypatch.setattr("meshnode.runs.store.files.FileRuns._append", add_to_a_full_disk)
+    monkeypatch.setattr("meshnode.storage.files.FileRuns._append", add_to_a_full_disk)
     result = await optimize()
     assert (result.score, len(result.trials)) == (100.0, 3)
     assert "disk full" in result.save_error

@@ -19,7 +19,7 @@ from meshnode.optimization.strategies import RandomSearch
 from meshnode.optimization.trial_runner import RunRateLimiter
 from meshnode.programs.state_validation import TAKES_NONE
 from meshnode.programs.tasks.result import TaskError
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.meshnode.evaluation.mesh import as_mesh
 from tests.meshnode.optimization.nearest import Program, examples, mesh_with
 

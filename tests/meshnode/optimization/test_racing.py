@@ -10,7 +10,7 @@ from meshnode.errors import InvalidInput
 from meshnode.optimization import registry
 from meshnode.optimization.held_out import split_off
 from meshnode.optimization.search_space import Candidate
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.meshnode.optimization.chance import Chance
 
 SKILLS = [*range(5, 60, 5), 90]

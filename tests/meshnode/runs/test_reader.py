@@ -14,7 +14,7 @@ from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.labels import split
 from meshnode.evaluation.table_export import CsvLines, error_line
 from meshnode.runs import StoredRun
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, client, mesh_of
 
 DATA = [{"question": text, "answer": text.upper()} for text in ("x", "=1+1", "c<b>", "boom", "né")]

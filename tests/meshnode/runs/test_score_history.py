@@ -9,7 +9,7 @@ from meshnode.evaluation.request_rows import split_request
 from meshnode.evaluation.results import Row
 from meshnode.runs import score_history
 from meshnode.runs.score_history import ScoreHistory, ScoreRecorder
-from meshnode.runs.store.runs import Checkpoint
+from meshnode.storage.runs import Checkpoint
 
 
 def report(score, examples=40, text="Be brief.", at=1.0):

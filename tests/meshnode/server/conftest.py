@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 
-from meshnode.server.http_server import HttpServer
+from meshnode.gateway.http.server import HttpServer
 from tests.meshnode.server.standin import PATIENCE_S, StandIn, serve
 
 

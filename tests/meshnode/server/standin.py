@@ -12,13 +12,13 @@ from meshnode.core.config.node import Config
 from meshnode.core.live.service import LiveValues, NodeWatch
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
+from meshnode.gateway.http.server import HttpServer, listen
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.optimization.demos.messages import GetRecentRounds
 from meshnode.optimization.promotion import Programs
 from meshnode.server.app import build
-from meshnode.server.http_server import HttpServer, listen
 from meshnode.state.variables import Variables
 from tests.meshnode.instant_state import InstantState
 

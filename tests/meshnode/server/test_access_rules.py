@@ -11,10 +11,10 @@ import pytest
 
 from consensus.machines.api_keys import AddKey, ApiKey
 from meshnode import Config, Node
+from meshnode.gateway.authentication import new_personal_key
 from meshnode.models.request_types import PATHS
 from meshnode.node import http_setup
 from meshnode.server.app import build
-from meshnode.server.gateway.authentication import new_personal_key
 from meshnode.server.responses import json_response
 from meshnode.server.routes.dashboard import _FILES
 from tests.meshnode.server.test_app import routes_of

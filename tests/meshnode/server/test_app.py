@@ -18,12 +18,12 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 
 from meshnode.errors import ConfigError
-from meshnode.runs.store import open_runs
+from meshnode.gateway.http.server import HttpServer, listen
 from meshnode.server.access_control import AccessControl
 from meshnode.server.app import _AdmissionControl, build
-from meshnode.server.http_server import HttpServer, listen
 from meshnode.server.routes import evaluate
 from meshnode.state.wal import StorageFull
+from meshnode.storage import open_runs
 from meshnode.usage import Use
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
 from tests.support.waiting import until

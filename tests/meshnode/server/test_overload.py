@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 
 from meshnode.errors import Overloaded
+from meshnode.gateway.app import ModelGateway
+from meshnode.gateway.authentication import GatewayKeys
+from meshnode.gateway.http import capacity, connections, request_body
+from meshnode.gateway.http import protocol as http_protocol
+from meshnode.gateway.http.capacity import RequestLimiter
+from meshnode.gateway.http.server import HttpServer, listen
 from meshnode.models.request_types import Answer, Call
-from meshnode.server import capacity, connections, http_protocol, request_body
 from meshnode.server.app import build
-from meshnode.server.capacity import RequestLimiter
-from meshnode.server.gateway.app import ModelGateway
-from meshnode.server.gateway.authentication import GatewayKeys
-from meshnode.server.http_server import HttpServer, listen
 from meshnode.server.tls import load_tls
 from tests.meshnode.server.standin import TOKEN, StandIn
 from tests.support.certificates import write_certificate

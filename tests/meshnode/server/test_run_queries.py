@@ -7,8 +7,8 @@ from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.stored_row import to_finished
-from meshnode.runs.store import open_runs
 from meshnode.server import run_queries
+from meshnode.storage import open_runs
 
 
 def test_bidi_marks_are_isolated_per_field(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,9 +16,9 @@ import pytest
 import meshnode
 from meshnode import Node
 from meshnode.models.middleware.throttle import Throttle
-from meshnode.runs.store import default_url, open_runs
+from meshnode.storage import default_url, open_runs
+from tests.meshnode.gateway.test_personal_keys import CHAT, SHARED, Team
 from tests.meshnode.models.stub import Stub, completion, raw, whole
-from tests.meshnode.server.gateway.test_personal_keys import CHAT, SHARED, Team
 from tests.support.waiting import until
 
 app = meshnode.App()

@@ -22,8 +22,8 @@ from meshnode.detached.ownership import RunOwnership
 from meshnode.detached.placement import Placement
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, OutcomeUnknown, StorageError
 from meshnode.mesh import Member
-from meshnode.runs.store.copies import Delta, Part, StoreInfo
-from meshnode.runs.store.runs import Finished
+from meshnode.storage.copies import Delta, Part, StoreInfo
+from meshnode.storage.runs import Finished
 from tests.simulation.replication.loop import VirtualLoop, run
 
 RUN = "run"

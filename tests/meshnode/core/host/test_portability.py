@@ -25,7 +25,7 @@ import os, subprocess, sys
 from pathlib import Path
 import psutil
 from meshnode.core.host import file_descriptors, host_traits, node_registry, system_info
-from meshnode.runs.store import filesystem_type
+from meshnode.storage import filesystem_type
 from meshnode.workers import process_stats, process_tree
 
 assert not Path("/proc/self/stat").exists()

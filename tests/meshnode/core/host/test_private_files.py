@@ -7,7 +7,7 @@ import pytest
 
 from meshnode.core.node_identity import load_identity
 from meshnode.models.limits.spend_database import SpendDatabase
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 
 
 @pytest.fixture(autouse=True)

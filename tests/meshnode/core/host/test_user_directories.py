@@ -13,7 +13,7 @@ import pytest
 from meshnode.core.host.node_registry import runtime_dir
 from meshnode.core.host.socket_directories import require_socket_directory
 from meshnode.errors import ConfigError
-from meshnode.server.gateway.api_key import SharedKey
+from meshnode.gateway.api_key import SharedKey
 
 
 def test_a_user_without_a_passwd_entry_must_set_home(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,8 @@ import dspy
 import pytest
 
 import meshnode
-from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.budget_check import budget_gaps
+from meshnode.evaluation.spending import spent_on
 from meshnode.integrations.dspy.program_attributes import changed_since_built
 from meshnode.programs.isolation.program_copies import Built
 from tests.meshnode.integrations.dspy.vendor import USD, Vendor

@@ -14,7 +14,7 @@ from meshnode import runs
 from meshnode.cli.runs.commands import runs as runs_command
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
-from meshnode.runs.store import open_runs
+from meshnode.storage import open_runs
 
 EXAMPLES = [dspy.Example(question="?", answer=answer).with_inputs("question") for answer in "aaab"]
 

@@ -12,9 +12,9 @@ from meshnode.errors import ConfigError, MeshError, UnknownMethod
 from meshnode.evaluation.pinning import require_model
 from meshnode.models import service
 from meshnode.models.routing.advertisements import GetOffers
+from tests.meshnode.gateway.vendors import vendor_response
 from tests.meshnode.models.stub import Stub, completion, whole
 from tests.meshnode.nodes import Nodes
-from tests.meshnode.server.gateway.vendors import vendor_response
 from tests.support.waiting import until
 
 

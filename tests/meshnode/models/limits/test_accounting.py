@@ -15,8 +15,8 @@ from consensus.machines.ledger import NANO, NONE
 from meshnode.account import Account
 from meshnode.core.config.node import Config
 from meshnode.errors import RemoteError
-from meshnode.evaluation.budget import spent_by_run, spent_on
 from meshnode.evaluation.results import Spent
+from meshnode.evaluation.spending import spent_by_run, spent_on
 from meshnode.models.limits import abandoned_requests
 from meshnode.models.limits.accounts import server_account
 from meshnode.models.limits.learned_limits import reported_limits

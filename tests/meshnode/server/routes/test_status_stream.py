@@ -12,9 +12,9 @@ import pytest
 
 from consensus.machines.values import MAX_TEXT_LENGTH
 from meshnode.errors import UnknownMethod, Unreachable
+from meshnode.gateway.http.server import HttpServer
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import GetSpend, SpendTotal
-from meshnode.server.http_server import HttpServer
 from meshnode.server.status import mesh_status, peer_reports
 from meshnode.server.status.mesh_status import LiveMeshStatus
 from meshnode.server.status.node_status import GetNodeStatus, status_reporter

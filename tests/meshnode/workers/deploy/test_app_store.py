@@ -4,9 +4,9 @@ import msgspec
 import pytest
 
 from meshnode.errors import ConfigError, InvalidInput, MeshError
+from meshnode.shipping.bundle import File, file_of
 from meshnode.workers.deploy import app_store as keeping
 from meshnode.workers.deploy.app_store import AppStore, AppStoreState, FileChanges
-from meshnode.workers.deploy.bundle import File, file_of
 
 
 def take(store, **contents):

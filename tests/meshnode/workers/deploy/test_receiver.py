@@ -8,8 +8,8 @@ import pytest
 from meshnode import Config
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller
+from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.app_store import AppStore, FileChanges
-from meshnode.workers.deploy.bundle import file_of
 from meshnode.workers.deploy.receiver import AppReceiver, DeployApp, GetDeployStatus, RollBackApp, open_app_store
 from meshnode.workers.deploy.reload import Reloaded
 

@@ -1,0 +1,81 @@
+"""A run's model spending, and diagnosis of the limits that slow it down."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+
+from channels.rng import chance
+from consensus.machines.ledger import NANO
+from meshnode.core.fan_out import request_all
+from meshnode.errors import MeshError
+from meshnode.evaluation.results import Spent
+from meshnode.mesh import Mesh, Request
+from meshnode.models.limits import spend_records
+from meshnode.models.limits.service import GetQuotaWaiters
+from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates, spend_report
+from meshnode.models.routing.advertisements import GetOffers
+from meshnode.models.routing.retry_waiters import GetRetryWaiters
+
+POLL_S = 2.0
+SLOW_S = 25.0  # rows per second; faster runs report no wait reason
+SAMPLED_NODES = 16  # nodes per poll; repeated sampling soon finds a congested one
+
+
+async def spent_on(mesh: Mesh, run_id: str, *, is_exact: bool = True) -> Spent | None:
+    """Return a run's spending as the nodes have recorded it, or None if there is none or it is unknown."""
+    return (await spent_by_run(mesh, run_id, is_exact=is_exact)).get(run_id)
+
+
+async def spent_by_run(mesh: Mesh, only: str = "", *, is_exact: bool = True) -> dict[str, Spent]:
+    """Return the known spending by run id: of one run, or else of the costliest ones.
+
+    is_exact: ask every node, as a final result needs. Repeated reports must not; see `spend_report`.
+    """
+    query = spend_records.GetSpend("run", only=only)
+    try:
+        sums = await (_exact_spend(mesh, query) if is_exact else spend_report(mesh, query, POLL_S))
+    except MeshError:
+        return {}
+    return {
+        one.name: Spent(one.reported / NANO, one.calls, one.prompt, one.completion, one.unpriced, one.cut_off / NANO)
+        for one in sums
+    }
+
+
+async def _exact_spend(mesh: Mesh, query: spend_records.GetSpend) -> list[spend_records.SpendTotal]:
+    here = mesh.request(mesh.me.node_id, GetOffers(), timeout_s=POLL_S)
+    (offered,) = await asyncio.gather(here, return_exceptions=True)
+    if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
+        return []
+    nodes = {one.node_id for one in offered if one.offers}
+    nodes.update(member.node_id for member in replica_candidates(mesh))  # any node may hold records or copies
+    return await mesh_spend(mesh, {*nodes, mesh.me.node_id}, query, POLL_S)
+
+
+async def report_wait_reasons(
+    mesh: Mesh, done: Callable[[], int], crowded: Callable[[], str | None], report: Callable[[str | None], None]
+) -> None:
+    """Report why rows are slow (rate limits, server errors or competing work) until cancelled."""
+    while True:
+        before = done()
+        await asyncio.sleep(POLL_S)
+        report(await _waiting(mesh) or crowded() if done() - before < SLOW_S * POLL_S else None)
+
+
+async def _waiting(mesh: Mesh) -> str | None:
+    living = [member.node_id for member in mesh.members() if member.state == "alive"]
+    sampled = chance.sample(living, min(SAMPLED_NODES, len(living)))
+    if limit := await _top_reason(mesh, sampled, GetQuotaWaiters()):
+        return f"waiting for {limit}"
+    refusal = await _top_reason(mesh, sampled, GetRetryWaiters())
+    return f"waiting: {refusal}" if refusal else None
+
+
+async def _top_reason(mesh: Mesh, nodes: list[str], request: Request[dict[str, int]]) -> str | None:
+    """Return the most common wait reason among these nodes."""
+    found: Counter[str] = Counter()
+    for reasons in (await request_all(mesh, nodes, request, timeout_s=POLL_S)).replies.values():
+        found.update(reasons)
+    return found.most_common(1)[0][0] if found else None

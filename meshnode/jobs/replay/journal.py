@@ -1,0 +1,137 @@
+"""The recorded responses of a job: an index in memory, and the rows in the run's copies."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, insort
+from collections import Counter, deque
+
+from msgspec.structs import replace
+
+from meshnode.errors import MeshError, StorageError
+from meshnode.jobs.attempt import Attempt
+from meshnode.storage.copies import Delta
+from meshnode.storage.runs import Finished, Scored
+
+PAGE_ROWS = 5000
+BATCH_BYTES = 4 << 20
+_INDEX_BYTES = 8
+
+
+class Journal:
+    """Hands out each recorded response once, and appends new ones.
+
+    failures: the number of failed rows by digest. They are never replayed. first_new_index: where this attempt's
+    rows begin.
+    """
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._unclaimed: list[bytes] = []  # digest and index, sorted; a fifth of the memory of nested dicts
+        self._next_index = 0
+        self._unwritten: deque[tuple[Finished, asyncio.Future[None]]] = deque()
+        self._writing: asyncio.Task[None] | None = None
+        self._unread: dict[int, list[asyncio.Future[Finished]]] = {}
+        self._reading: asyncio.Task[None] | None = None
+        self.failures: Counter[bytes] = Counter()
+        self.first_new_index = 0
+
+    def __len__(self) -> int:
+        return len(self._unclaimed)
+
+    async def load(self) -> None:
+        """Index the run's rows. Raises StorageError."""
+        while page := await self._page(self._next_index):
+            self._next_index = page[-1].index + 1
+            self._unclaimed += [_entry(row.digest, row.index) for row in page if not row.failed]
+            self.failures.update(row.digest for row in page if row.failed)
+        self._unclaimed.sort()
+        self.first_new_index = self._next_index
+
+    def has(self, prefix: bytes) -> bool:
+        """Return whether the digest of an unclaimed row starts with `prefix`."""
+        at = bisect_left(self._unclaimed, prefix)
+        return at < len(self._unclaimed) and self._unclaimed[at].startswith(prefix)
+
+    def claim(self, prefix: bytes) -> int | None:
+        """Take the first unclaimed row whose digest starts with `prefix`, and return its index."""
+        if not self.has(prefix):
+            return None
+        return int.from_bytes(self._unclaimed.pop(bisect_left(self._unclaimed, prefix))[-_INDEX_BYTES:])
+
+    def release(self, digest: bytes, index: int) -> None:
+        """Offer a row that no client has received to the next equal request."""
+        insort(self._unclaimed, _entry(digest, index))
+
+    async def read(self, index: int) -> Finished:
+        """Return a row. Concurrent reads share a query. Raises MeshError."""
+        row: asyncio.Future[Finished] = asyncio.get_running_loop().create_future()
+        self._unread.setdefault(index, []).append(row)
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._read_batches())
+        return await row
+
+    async def append(self, row: Finished) -> int:
+        """Make a row durable and return its index. Concurrent appends share a write. Raises MeshError."""
+        index, written = self._next_index, asyncio.get_running_loop().create_future()
+        self._next_index += 1
+        self._unwritten.append((replace(row, index=index), written))
+        if self._writing is None or self._writing.done():
+            self._writing = asyncio.create_task(self._write_batches())
+        await written
+        if row.failed:
+            self.failures[row.digest] += 1
+        return index
+
+    async def aclose(self) -> None:
+        """Wait for the reads and writes in progress."""
+        await asyncio.gather(*filter(None, (self._reading, self._writing)))
+
+    async def _page(self, first: int) -> list[Scored]:
+        """Return the digests of the next rows, skipping any gap in the indexes."""
+        run_id = self._attempt.run_id
+        rows = await self._attempt.store.call(lambda store: store.load_finished(run_id, after=first - 1, limit=1))
+        if not rows:
+            return []
+        last = rows[0].index + PAGE_ROWS
+        return await self._attempt.store.call(lambda store: store.load_scores(run_id, first=first, last=last))
+
+    async def _load_rows(self, indexes: list[int]) -> dict[int, Finished]:
+        rows = await self._attempt.store.call(lambda store: store.load_rows(self._attempt.run_id, indexes))
+        return {row.index: row for row in rows}
+
+    async def _read_batches(self) -> None:
+        while self._unread:
+            batch, self._unread = self._unread, {}
+            problem: MeshError = StorageError(f"a recorded response of run {self._attempt.run_id} was deleted")
+            try:
+                rows = await self._load_rows(list(batch))
+            except MeshError as error:
+                rows, problem = {}, error
+            for index, readers in batch.items():
+                for reader in (one for one in readers if not one.done()):
+                    if index in rows:
+                        reader.set_result(rows[index])
+                    else:
+                        reader.set_exception(problem)
+
+    async def _write_batches(self) -> None:
+        while self._unwritten:
+            batch, size = [], 0
+            while self._unwritten and size < BATCH_BYTES:
+                batch.append(self._unwritten.popleft())
+                size += len(batch[-1][0].outcome)
+            problem = None
+            try:
+                await self._attempt.writer.write(Delta(rows=[row for row, _ in batch]))
+            except MeshError as error:
+                problem = error
+            for written in (one for _, one in batch if not one.done()):
+                if problem is None:
+                    written.set_result(None)
+                else:
+                    written.set_exception(problem)
+
+
+def _entry(digest: bytes, index: int) -> bytes:
+    return digest + index.to_bytes(_INDEX_BYTES)

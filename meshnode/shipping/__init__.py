@@ -1,0 +1,15 @@
+"""Ships a folder to another host, and builds its environment there.
+
+    collect_files       reads a folder and applies ignore rules
+    secret_files        detects files that hold secrets
+    bundle              path validation and size limits
+    project             a folder's manifest, and its content as a stream
+    project_cache       checkouts and environments of projects
+    disk_cache          directories by name, with locks and a bound on their size
+    requirements        finds the packages that a project asks for
+    installer           builds an environment with uv
+    installer_settings  the host's index, proxy and certificate settings
+    overlay             a private virtual environment on top of a cached one
+
+Only files are shipped, never pickles, but anyone with the mesh key can run code on every host that accepts apps.
+"""

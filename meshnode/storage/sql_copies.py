@@ -1,0 +1,145 @@
+"""Fenced writes and paged reads of detached runs in an SQL run store.
+
+The extra tables are created on first use and leave the schema version alone, so that older releases can still share
+the database.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+import msgspec
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+
+from meshnode.errors import StorageError
+from meshnode.storage import sql
+from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
+from meshnode.storage.runs import MAX_INDEX
+
+_identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
+_LABEL = sa.text(
+    "SELECT set_config('application_name', :label, true), "
+    "set_config('idle_in_transaction_session_timeout', '30s', true)"
+)
+_TERMINATE = sa.text(
+    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = current_user "
+    'AND datname = current_database() AND starts_with(application_name, :run) AND application_name < :label COLLATE "C"'
+)
+
+
+class SqlCopies(sql.SqlRuns):
+    """A run store that can also hold copies of detached runs."""
+
+    def prepare(self) -> StoreInfo:
+        """Create the extra tables if needed, and return the store's identity."""
+
+        def prepare(connection: Connection) -> StoreInfo:
+            is_server = connection.dialect.name == "postgresql"
+            if is_server:
+                connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sql._LOCK)))
+            for table in (_identity, sql._fences, sql._parts):
+                connection.execute(sa.schema.CreateTable(table, if_not_exists=True))
+            store_id = connection.execute(sa.select(_identity.c.id)).scalar()
+            if store_id is None:
+                store_id = secrets.token_hex(16)
+                connection.execute(_identity.insert(), {"id": store_id})
+            return StoreInfo(store_id, is_server)
+
+        return self._run(prepare)
+
+    def write(self, run_id: str, fence: int, delta: Delta) -> None:
+        """Check the fence and apply the delta in one transaction. Raises StorageError."""
+        fences = sql._fences
+
+        def write(connection: Connection) -> None:
+            if connection.dialect.name == "postgresql":
+                _preempt_stale_writers(connection, run_id, fence, is_takeover=delta == Delta())
+            if delta.creates:
+                connection.execute(self._upsert(fences).on_conflict_do_nothing(), {"run_id": run_id, "fence": fence})
+            advance = fences.update().where(fences.c.run_id == run_id, fences.c.fence <= fence).values(fence=fence)
+            if not connection.execute(advance).rowcount:
+                raise StorageError(f"run {run_id} has a newer owner, or this copy of it was deleted")
+            if (run := delta.run) is not None:
+                self._replace(connection, sql._runs, [sql._run_row(run)])
+            sql._put_finished(
+                connection, run_id, list({row.index: row for row in delta.rows}.values()), replaces_all=True
+            )
+            for table, items in ((sql._parts, delta.parts), (sql._checkpoints, delta.checkpoints)):
+                self._replace(connection, table, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in items])
+            for point in delta.points:
+                connection.execute(sql._points.delete().filter_by(run_id=run_id, name=point.name, step=point.step))
+                connection.execute(sql._points.insert(), {"run_id": run_id, **msgspec.structs.asdict(point)})
+
+        try:
+            self._run(write)
+        except sa.exc.IntegrityError:
+            raise StorageError(f"this copy of run {run_id} was deleted") from None
+
+    def read(self, run_id: str, section: Section, after: int) -> Delta:
+        """Return the next page of a run's parts, rows or history.
+
+        Raises StorageError unless the store has a copy of this detached run.
+        """
+        if self.fences(run_id).get(run_id, PRUNED) == PRUNED:
+            raise StorageError(f"this node has no copy of run {run_id}")
+        return self.read_page(run_id, section, after)
+
+    def read_page(self, run_id: str, section: Section, after: int) -> Delta:
+        """Like `read`, for any run. Raises InvalidInput if there is no such run."""
+        if section == "history":
+            last = self.load_checkpoint(run_id)
+            return Delta(self.load_run(run_id), points=self.load_history(run_id), checkpoints=[last] if last else [])
+        if section == "parts":
+            parts = sql._parts.c
+            query = sa.select(parts.number, parts.data).where(parts.run_id == run_id, parts.number > after)
+            found = self._read(run_id, query.order_by(parts.number).limit(1))
+            return Delta(parts=[Part(number, bytes(data)) for number, data in found])
+        return Delta(rows=self.load_page(run_id, after, MAX_INDEX, None))
+
+    def put_copy(self, run_id: str, fence: int, parts: Sequence[Part]) -> None:
+        """Store a copy's fence and parts unconditionally, as from a backup."""
+
+        def put(connection: Connection) -> None:
+            self._replace(connection, sql._fences, [{"run_id": run_id, "fence": fence}])
+            self._replace(connection, sql._parts, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in parts])
+
+        self._run(put)
+
+    def fences(self, run_id: str | None = None) -> dict[str, int]:
+        """Return the fencing token of one copy or of all, by run id."""
+        query = sa.select(sql._fences) if run_id is None else sa.select(sql._fences).filter_by(run_id=run_id)
+        return self._run(lambda connection: {row.run_id: row.fence for row in connection.execute(query)})
+
+    def discard(self, run_id: str, fence: int) -> None:
+        """Delete this copy completely, unless it was written with a higher fencing token."""
+
+        def discard(connection: Connection) -> None:
+            stale = sql._fences.delete().where(sql._fences.c.run_id == run_id, sql._fences.c.fence <= fence)
+            if connection.execute(stale).rowcount:
+                sql._delete(connection, run_id)
+
+        self._run(discard)
+
+    def erase_part(self, run_id: str, number: int) -> None:
+        """Delete one part of this copy, whoever owns the run. SQLite also overwrites its pages."""
+
+        def erase(connection: Connection) -> None:
+            if connection.dialect.name == "sqlite":
+                connection.exec_driver_sql("PRAGMA secure_delete = ON")
+            connection.execute(sql._parts.delete().filter_by(run_id=run_id, number=number))
+
+        self._run(erase)
+
+
+def _preempt_stale_writers(connection: Connection, run_id: str, fence: int, *, is_takeover: bool) -> None:
+    """Label this transaction, and at a takeover abort those of the run's earlier owners.
+
+    An owner that froze or was cut off during a write would otherwise hold its row locks until TCP gives up.
+    """
+    run = f"meshnode {run_id} "
+    label = f"{run}{fence:016x}"
+    connection.execute(_LABEL, {"label": label})
+    if is_takeover:
+        connection.execute(_TERMINATE, {"run": run, "label": label})
