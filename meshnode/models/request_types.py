@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import Literal, Protocol, TypeAlias
+from typing import Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
@@ -101,6 +101,13 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
             with suppress(InvalidInput):
                 return encode({name: value for name, value in self.fields.items() if name not in _BULKY_FIELDS})
         return self.body
+
+
+def with_changes(call: Call, **changes: Any) -> Call:
+    """Return a copy of a request with the same body, which need not be parsed again."""
+    changed = msgspec.structs.replace(call, **changes)
+    vars(changed).update(vars(call))
+    return changed
 
 
 class Chunks(ByteStream, Protocol):

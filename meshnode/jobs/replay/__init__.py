@@ -1,8 +1,11 @@
 """The private gateway of a job's attempt, which records model responses and replays them after a restart.
 
-attempt_gateway   the listener, its key, and the choice between replaying and sending a request
-flights           a request in flight, which outlives the clients that read it
+listener          the loopback server and its key
+vendor_routes     the variables and URLs by which each vendor's clients arrive
+attempt_gateway   the choice between replaying and sending a request
 journal           finds, claims and appends the run's recorded responses
 rows              a request and its response as a row of the run
-vendor_routes     the variables and URLs by which each vendor's clients arrive
+sender            sends a request, and waits out outages
+flights           a request in flight, which outlives the clients that read it
+interruption      the reason to stop the script
 """

@@ -6,7 +6,6 @@ import asyncio
 
 from meshnode.core.sse import SseParser
 from meshnode.errors import MeshError
-from meshnode.jobs.replay.rows import RequestKey
 from meshnode.models.request_types import Answer
 from meshnode.models.responses.status import StreamStatus
 
@@ -17,8 +16,7 @@ class Flight:
     clients: how many are connected. failure: the error that is being waited out.
     """
 
-    def __init__(self, key: RequestKey) -> None:
-        self.key = key
+    def __init__(self) -> None:
         self.clients = 0
         self.failure: MeshError | None = None
         self._head: Answer | None = None

@@ -90,47 +90,20 @@ def _cache_put(put: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return put(*args, **kwargs)
 
 
-def _label(host: str, port: int | None) -> str | None:
-    """Return the header's value for a request to the gateway."""
-    if os.environ.get("_MESHNODE_MODELS_BASE") != f"http://{host}:{port}/v1":
-        return None
+def labels(body: bytes) -> dict[str, str]:
+    """Return the headers to add to a model request with this body."""
+    del body
     caller = current()
     if caller.miss is None:
         label = f"{os.environ.get('_MESHNODE_JOB_PROCESS', '')}:{caller.name}"
     else:
         label = f"cache {caller.miss.request.get('rollout_id')} {next(caller.miss.sent)}"
-    return label.encode("unicode_escape").decode().strip()
-
-
-def _httpx_send(send: Callable[..., Any], client: Any, request: Any, **options: Any) -> Any:
-    label = _label(request.url.host, request.url.port)
-    if label is not None:
-        request.headers[HEADER] = label
-    return send(client, request, **options)
-
-
-def _dspy_request_head(build: Callable[..., Any], *args: Any, **parts: Any) -> Any:
-    label = _label(parts.get("host", ""), parts.get("port"))
-    if label is not None and isinstance(parts.get("headers"), list):
-        parts["headers"] = [*parts["headers"], (HEADER, label)]
-    return build(*args, **parts)
-
-
-def _putrequest(putrequest: Callable[..., Any], connection: Any, *args: Any, **kwargs: Any) -> None:
-    putrequest(connection, *args, **kwargs)
-    label = _label(connection.host, connection.port)
-    if label is not None:
-        connection.putheader(HEADER, label)
+    return {HEADER: label.encode("unicode_escape").decode().strip()}
 
 
 def install() -> None:
-    """Track callers, and label the requests of the usual HTTP clients."""
+    """Track callers."""
     wrap("concurrent.futures.thread", "ThreadPoolExecutor.submit", _submit)
     wrap("asyncio.base_events", "BaseEventLoop.create_task", _create_task)
     wrap("dspy.clients.cache", "Cache.get", _cache_get)
     wrap("dspy.clients.cache", "Cache.put", _cache_put)
-    wrap("dspy._vendor.lm15.transports._http11", "build_request_head", _dspy_request_head)
-    wrap("http.client", "HTTPConnection.putrequest", _putrequest)
-    for package in ("httpx", "httpx2"):
-        for client in ("Client", "AsyncClient"):
-            wrap(package, f"{client}.send", _httpx_send)

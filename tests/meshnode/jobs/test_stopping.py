@@ -81,7 +81,7 @@ async def test_a_foreground_job_without_files_restarts_after_an_outage(lab, monk
     async def interrupted(_gateway):
         return errors.pop() if errors else await asyncio.Event().wait()
 
-    monkeypatch.setattr(attempt_gateway._AttemptGateway, "interrupted", interrupted)
+    monkeypatch.setattr(attempt_gateway.AttemptGateway, "interrupted", interrupted)
     monkeypatch.setattr(api, "RESTART_S", 0)
     host, output = await lab.start("host"), []
     job, error = await host.jobs.run_here(package(["echo", "hello"], lab.folder / "project", {}), output.append)

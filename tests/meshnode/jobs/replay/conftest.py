@@ -22,7 +22,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.evaluation.stored_row import StoredRow, to_stored_row
 from meshnode.jobs.attempt import Attempt
-from meshnode.jobs.replay import attempt_gateway
+from meshnode.jobs.replay import attempt_gateway, sender
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway
 from meshnode.models.middleware.retry import ModelRetryPolicy
 from meshnode.storage.copies import Delta
@@ -96,7 +96,7 @@ async def chat(gateway: AttemptGateway, text: str = "hi", caller: str = "", **fi
 
 @pytest.fixture
 async def job(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Job]:
-    monkeypatch.setattr(attempt_gateway, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(sender, "FIRST_PAUSE_S", 0.01)
     store = LocalStore()
     store.url = f"sqlite:///{tmp_path / 'runs.db'}"
     await store.write(RUN, 0, Delta(Run(run_id=RUN, kind="job", program="tune.py", created=0), creates=True))

@@ -1,0 +1,135 @@
+"""Sends a job's model requests, and waits out the failures that the script should not see."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from enum import Enum, auto
+
+from meshnode.core.backoff import backoff_delay
+from meshnode.core.config.vendors import vendor_of
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
+from meshnode.gateway.error_formats import Refused
+from meshnode.jobs.replay.flights import Flight
+from meshnode.jobs.replay.interruption import Interruption
+from meshnode.models.python_api import exception_for
+from meshnode.models.request_types import UNMETERED, Answer, Call, with_changes
+from meshnode.models.responses.verdicts import Verdict, verdict_of
+from meshnode.models.service import Models
+
+FIRST_PAUSE_S = 1.0
+MAX_PAUSE_S = 15.0
+
+
+class Remedy(Enum):
+    """The handling of a failure."""
+
+    DELIVER = auto()  # the request is at fault, and the script gets the error
+    WAIT = auto()  # an outage, in which requests are free
+    PROBE = auto()  # a server error, which may be an outage or caused by this request
+    STOP = auto()  # the job cannot continue until somebody changes its budget or a price
+
+
+def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: bool) -> tuple[MeshError, Remedy]:
+    """Classify an error or an error response.
+
+    is_known_model: the model has been available to this job. is_own_key: the job supplied the provider key, so
+    nobody can replace it.
+    """
+    error = outcome if isinstance(outcome, MeshError) else exception_for(outcome, outcome.body or b"")
+    match verdict := verdict_of(outcome):
+        case Verdict.BUDGET:  # used up, or impossible to enforce without a price
+            return error if isinstance(error, BudgetUsedUp) else InvalidInput(str(error)), Remedy.STOP
+        case Verdict.MISSING if not is_known_model:
+            return error, Remedy.DELIVER
+        case Verdict.KEY_REJECTED if is_own_key:
+            return error, Remedy.DELIVER
+        case Verdict.FAILED:
+            return error, Remedy.PROBE
+    return error, Remedy.WAIT if verdict.is_outage else Remedy.DELIVER
+
+
+class Sender:
+    """Sends requests with the mesh's provider keys or the job's own. offered: the mesh's models at the start."""
+
+    def __init__(self, models: Models, secrets: Mapping[str, str], interruption: Interruption) -> None:
+        self._models = models
+        self._own_models = models.with_keys(secrets)
+        self._interruption = interruption
+        self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
+        self.offered = {offer.model for _, offer in models.offers() if offer.answered or not offer.failed}
+        self._known_models = set(self.offered)
+
+    def note_success(self, call: Call) -> None:
+        """Remember that a request has been answered, now or in an earlier attempt."""
+        self._known_models.add(call.model)
+        if call.form not in UNMETERED:
+            self._probes[call.model] = call
+
+    def wait_reason(self) -> str | None:
+        """Return why the requests for one of the job's models are in backoff, if they are."""
+        return next((reason for model in self._known_models for reason in self.waits(model)), None)
+
+    async def aclose(self) -> None:
+        """Close the endpoints that use the job's own keys."""
+        await self._own_models.aclose()
+
+    async def send_until_final(self, call: Call, flight: Flight) -> tuple[Answer | MeshError, MeshError | None] | None:
+        """Return the outcome for the script and, if it is a failure, its error. None if the attempt is stopping."""
+        pause_s, is_server_well = 0.0, False
+        while not (pause_s and self._interruption.is_stopping.is_set()) and self._interruption.error is None:
+            outcome = await self._send(call, flight)
+            if isinstance(outcome, Answer) and outcome.status < 400:
+                return outcome, None
+            is_known, is_own = self._is_known(call.model, outcome), self._is_own(call.model)
+            error, remedy = diagnose(outcome, is_known_model=is_known, is_own_key=is_own)
+            if is_own and isinstance(outcome, Answer) and outcome.status in (401, 403):
+                outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
+            if flight.has_begun or remedy is Remedy.DELIVER or (remedy is Remedy.PROBE and is_server_well):
+                return outcome, error
+            if remedy is Remedy.STOP:
+                self._interruption.report(error)
+                break
+            flight.failure, pause_s = error, backoff_delay(pause_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._interruption.is_stopping.wait(), pause_s)
+            is_server_well = remedy is Remedy.PROBE and await self._probe(call.model, pause_s)
+        return None
+
+    async def _send(self, call: Call, flight: Flight) -> Answer | MeshError:
+        try:
+            response = await (self._own_models if self._is_own(call.model) else self._models).ask(call)
+            if response.status < 400:
+                flight.failure = None
+                await flight.receive(response)
+        except MeshError as error:
+            return error
+        return response
+
+    def _is_known(self, model: str, failure: Answer | MeshError) -> bool:
+        """Return whether a model has been available to this job, or its vendor has been and is now gone."""
+        if isinstance(failure, MeshError) and (vendor := vendor_of(model)) is not None:
+            lost = self._known_models - {offer.model for _, offer in self._models.offers()}
+            if vendor.wildcard in lost or vendor in map(vendor_of, lost):
+                return True
+        return model in self._known_models
+
+    def _is_own(self, model: str) -> bool:
+        """Return whether the job's own provider key pays for a model."""
+        return self._own_models.serves(model, self.offered)
+
+    def waits(self, model: str) -> Mapping[str, float]:
+        """Return the remaining backoff for a model in seconds, by reason."""
+        return self._own_models.dispatcher.waits.reasons(model) if self._is_own(model) else self._models.waits(model)
+
+    async def _probe(self, model: str, pause_s: float) -> bool:
+        """Return whether a request that succeeded before still does. Short outages end without paying for this."""
+        if (
+            pause_s <= FIRST_PAUSE_S
+            or self._interruption.is_stopping.is_set()
+            or (call := self._probes.get(model)) is None
+        ):
+            return False
+        outcome = await self._send(with_changes(call, reuse=False), Flight())
+        return isinstance(outcome, Answer) and outcome.status < 400
