@@ -31,7 +31,7 @@ from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.files import save_files
 from meshnode.jobs.host import JobHost, no_host
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
-from meshnode.jobs.parts import KIND, JobSpec, JobState, json_part
+from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.reuse import reused_rows
@@ -260,17 +260,7 @@ async def _deltas(
     run: Run, request: JobRequest, content: AsyncIterable[bytes], reused: JobReader | None, keys: KeyRing
 ) -> AsyncIterator[Delta]:
     """Yield the writes that store a new job."""
-    spec = JobSpec(
-        command=request.command,
-        script=request.script,
-        seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed,
-        env=request.env,
-        stdin=request.stdin,
-        secrets=sorted(request.secrets),
-        tags=request.tags,
-        timeout_s=request.timeout_s,
-        restart=request.restart,
-    )
+    spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
     described = {parts.SPEC: spec, parts.STATE: JobState(), parts.PROJECT: request.project}
     yield Delta(parts=[json_part(number, value) for number, value in described.items()])
     missing = request.project.size

@@ -80,18 +80,9 @@ async def run_command(launch: Launch, log: JobLog) -> Ending:
 
 
 def _order(launch: Launch, mark: str) -> bytes:
-    order = {
-        "command": list(launch.command),
-        "stdin": launch.stdin,
-        "folder": str(launch.folder),
-        "environment": {**launch.environment, process_tree.VARIABLE: mark},
-        "writable": list(map(str, launch.writable)),
-        "timeout_s": launch.timeout_s,
-        "max_bytes": launch.max_bytes,
-        "max_processes": MAX_PROCESSES,
-        "reserve_bytes": RESERVE_BYTES,
-    }
-    return json.dumps(order).encode() + b"\n"
+    environment = {**launch.environment, process_tree.VARIABLE: mark}
+    order = vars(launch) | {"environment": environment, "max_processes": MAX_PROCESSES, "reserve_bytes": RESERVE_BYTES}
+    return json.dumps(order, default=os.fspath).encode() + b"\n"
 
 
 async def _copy_output(output: asyncio.StreamReader, log: JobLog) -> None:

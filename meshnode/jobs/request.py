@@ -16,7 +16,7 @@ from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import Redaction
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
-from meshnode.jobs.parts import Restart
+from meshnode.jobs.parts import JobSpec, Restart
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.shipping.collect_files import IGNORE_FILE
 from meshnode.shipping.project import Project, scan_project
@@ -81,6 +81,11 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """The command, short enough for a table."""
         line = shlex.join(self.command)
         return line if len(line) <= 120 else f"{line[:119]}…"
+
+    def spec(self, seed: int) -> JobSpec:
+        """Return the stored description, which has each option that `JobSpec` names."""
+        derived = {"script": self.script, "seed": seed, "secrets": sorted(self.secrets)}
+        return msgspec.convert(msgspec.structs.asdict(self) | derived, JobSpec)
 
     def check(self) -> None:
         """Raise InvalidInput or TooLarge unless the job can run."""
