@@ -14,6 +14,7 @@ from meshnode.errors import InvalidInput, StorageError
 from meshnode.jobs.reader import ResultFile
 from meshnode.shipping.bundle import File
 from meshnode.shipping.project import Project
+from meshnode.shipping.verified_files import write_verified
 
 MAX_FILES = 10_000
 MAX_BYTES = 1 << 30
@@ -50,21 +51,23 @@ def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Pa
     `backups_of`.
     """
     chunks, rest, saved = iter(content), memoryview(b""), {}
+
+    def read(count: int) -> bytes:
+        nonlocal rest
+        rest = rest or memoryview(next(chunks, b""))
+        taken, rest = rest[:count], rest[count:]
+        return bytes(taken)
+
     for file in files:
         target = folder / _relative_path(file.path)
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=target.parent, prefix=".meshnode-") as temporary:
-                written, missing = Path(temporary, "file"), file.size
-                with written.open("wb") as output:
-                    while missing and (rest := rest or memoryview(next(chunks, b""))):
-                        count = output.write(rest[:missing])
-                        rest, missing = rest[count:], missing - count
-                if _digest(written) != bytes.fromhex(file.sha256):
+                written = Path(temporary, "file")
+                entry = File(file.path, file.size, bytes.fromhex(file.sha256), file.executable)
+                if not write_verified(written, entry, read, mode=0o666):
                     raise StorageError(f"{file.path} arrived incomplete or has changed meanwhile; try again")
-                if file.executable:
-                    written.chmod(written.stat().st_mode | stat.S_IXUSR)
-                _place(written, target, run_id, bytes.fromhex(file.sha256))
+                _place(written, target, run_id, entry.digest)
                 saved[file.path] = target
         except OSError as error:
             raise StorageError(f"cannot write {target}: {error.strerror}; choose another folder") from None

@@ -3,6 +3,7 @@
     collect_files       reads a folder and applies ignore rules
     secret_files        detects files that hold secrets
     bundle              path validation and size limits
+    verified_files      writes a received file and checks its digest
     project             a folder's manifest, and its content as a stream
     project_cache       checkouts and environments of projects
     disk_cache          directories by name, with locks and a bound on their size

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -11,12 +10,12 @@ from functools import partial
 from pathlib import Path
 
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.shipping.collect_files import CHUNK_BYTES
 from meshnode.shipping.disk_cache import DiskCache, run_to_completion
 from meshnode.shipping.installer import install
 from meshnode.shipping.overlay import Environment, create_overlay, node_environment
 from meshnode.shipping.project import Project
 from meshnode.shipping.requirements import Requirements, find_requirements
+from meshnode.shipping.verified_files import write_verified
 
 __all__ = ["MAX_CACHE_BYTES", "Environment", "ProjectCache"]
 
@@ -112,13 +111,9 @@ def _unpack(project: Project, content: Path, target: Path) -> str | None:
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(os.open(content, os.O_RDONLY | os.O_CREAT, 0o600), "rb") as source:
         for one in project.files:
-            path, digest, remaining = target / one.path, hashlib.sha256(), one.size
+            path = target / one.path
             path.parent.mkdir(parents=True, exist_ok=True)
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
-            with open(os.open(path, flags, 0o700 if one.executable else 0o600), "wb") as file:
-                while chunk := source.read(min(remaining, CHUNK_BYTES)):
-                    digest.update(chunk)
-                    remaining -= file.write(chunk)
-            if remaining or digest.digest() != one.digest:
+            path.unlink(missing_ok=True)  # from a damaged copy
+            if not write_verified(path, one, source.read):
                 return one.path
     return None

@@ -10,14 +10,12 @@ import contextlib
 import fcntl
 import os
 import signal
-import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from meshnode.core.host.private_files import private_opener
+from meshnode.cli.node.detached_process import spawn, wait_until
 from meshnode.errors import MeshError
 
 READY_TIMEOUT_S = 60.0
@@ -59,7 +57,7 @@ def down() -> tuple[list[str], list[str]]:
         running = [node for node in nodes if _is_running(node)]
         for node in running:
             _signal(node, signal.SIGTERM)
-        _wait(lambda: not any(map(_is_running, running)), STOP_TIMEOUT_S)
+        wait_until(lambda: not any(map(_is_running, running)), STOP_TIMEOUT_S)
         forced = [node["name"] for node in running if _is_running(node)]
         for node in running:
             _signal(node, signal.SIGKILL)
@@ -117,11 +115,7 @@ def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | N
         with contextlib.suppress(OSError):  # the node reports an unusable directory
             data_dir.mkdir(mode=0o700, parents=True)
         command += ["--data-dir", str(data_dir / name)]
-    with open(log, "ab", opener=private_opener) as output:
-        # Use a new session, so that Ctrl-C or closing the terminal does not stop the node.
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
-        )
+    process = spawn(command, log)
     return {
         "name": name,
         "pid": process.pid,
@@ -139,7 +133,7 @@ def _wait_ready(node: dict[str, Any]) -> None:
         node["ready"] = read_private(Path(node["ready_file"]))
         return node["ready"] is not None or not _is_running(node)
 
-    if not _wait(ready_or_gone, READY_TIMEOUT_S) or node["ready"] is None:
+    if not wait_until(ready_or_gone, READY_TIMEOUT_S) or node["ready"] is None:
         raise MeshError(f"{node['name']} did not start: {_last_line(Path(node['log']))} (log: {node['log']})")
 
 
@@ -178,15 +172,6 @@ def _signal(node: dict[str, Any], number: signal.Signals) -> None:
     if _is_running(node):
         with contextlib.suppress(ProcessLookupError):
             os.kill(node["pid"], number)
-
-
-def _wait(condition: Callable[[], bool], timeout_s: float) -> bool:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.02)
-    return True
 
 
 def _last_line(log: Path) -> str:

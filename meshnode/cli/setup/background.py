@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
-import subprocess
 import sys
-import time
 from typing import TYPE_CHECKING
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.node.detached_process import spawn, wait_until
 from meshnode.cli.setup import node_log
 from meshnode.core.host.node_registry import LocalNode, is_running, process_start, read_private, running, write_private
-from meshnode.core.host.private_files import private_opener
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, REGISTRATION_FILE, SavedMesh
 from meshnode.errors import MeshError, MeshTimeout
 
@@ -26,7 +25,6 @@ NODE_COMMAND = (sys.executable, "-P", "-m", "meshnode", "up", "--foreground")
 #: How long a node may take to start or stop, beyond its join or drain timeout.
 GRACE_S = 120.0
 _PROCESS_FILE = "process.json"
-_POLL_S = 0.05
 _NOTICE_AFTER_S = 3.0
 
 
@@ -66,22 +64,19 @@ def start_node(saved: SavedMesh, config: Config, service: Service | None) -> Loc
     if service is not None:
         service.install(NODE_COMMAND, config)
     else:
-        with open(saved.log_file, "ab", opener=private_opener) as log:
-            environment = {**os.environ, DIRECTORY_VARIABLE: str(saved.directory)}
-            process = subprocess.Popen(
-                NODE_COMMAND, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
-            )
-    deadline = time.monotonic() + config.join_timeout_s + GRACE_S
-    while (node := serving_node(saved)) is None:
+        process = spawn(NODE_COMMAND, saved.log_file, {**os.environ, DIRECTORY_VARIABLE: str(saved.directory)})
+
+    def has_failed() -> bool:
         has_exited = process is not None and process.poll() is not None
+        return has_exited or node_log.fatal_error(saved.log_file, offset) is not None
+
+    if not wait_until(lambda: serving_node(saved) or has_failed(), config.join_timeout_s + GRACE_S):
+        raise MeshTimeout("the node has not started yet; see `meshnode logs`, or stop it with `meshnode down`")
+    if (node := serving_node(saved)) is None:
+        if service is not None:
+            service.uninstall()  # or it would be restarted for ever
         error = node_log.fatal_error(saved.log_file, offset)
-        if error is not None or has_exited:
-            if service is not None:
-                service.uninstall()  # or it would be restarted for ever
-            raise MeshError(f"the node did not start: {error or 'see `meshnode logs`'}")
-        if time.monotonic() > deadline:
-            raise MeshTimeout("the node has not started yet; see `meshnode logs`, or stop it with `meshnode down`")
-        time.sleep(_POLL_S)
+        raise MeshError(f"the node did not start: {error or 'see `meshnode logs`'}")
     return node
 
 
@@ -93,10 +88,7 @@ def stop_node(saved: SavedMesh, service: Service | None) -> bool:
     if pid is not None and node_pid(saved) == pid:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    notice_at: float | None = time.monotonic() + _NOTICE_AFTER_S
-    while node_pid(saved) is not None:  # the node limits its own drain
-        if notice_at is not None and time.monotonic() > notice_at:
-            print_status(f"waiting for the node (process {pid}) to finish its work")
-            notice_at = None
-        time.sleep(_POLL_S)
+    if not wait_until(lambda: node_pid(saved) is None, _NOTICE_AFTER_S):
+        print_status(f"waiting for the node (process {pid}) to finish its work")
+        wait_until(lambda: node_pid(saved) is None, math.inf)  # the node limits its own drain
     return pid is not None

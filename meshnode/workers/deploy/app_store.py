@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import io
 import os
 import re
 import shutil
@@ -29,10 +30,11 @@ from typing import IO
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
+from meshnode.core.host.atomic_files import sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.shipping.bundle import File, check, digest_of
+from meshnode.shipping.verified_files import write_verified
 
 STATE = "state.json"
 LOCK = "lock"
@@ -194,16 +196,10 @@ class AppStore:
             data = self._bytes_of(self.state.current.folder, before)
         if data is None:
             raise InvalidInput(f"{one.path!r} was not sent and is no longer on this host; push again")
-        if len(data) != one.size or hashlib.sha256(data).digest() != one.digest:
-            raise InvalidInput(f"{one.path!r} does not match its digest; push again")
         path = folder / one.path
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # The folder was just created, so it contains no symlinks that could escape it.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-        with open(os.open(path, flags, 0o700 if one.executable else 0o600), "wb") as file:
-            file.write(data)
-            file.flush()
-            sync_file(file.fileno())
+        if len(data) != one.size or not write_verified(path, one, io.BytesIO(data).read, is_durable=True):
+            raise InvalidInput(f"{one.path!r} does not match its digest; push again")
 
     def _bytes_of(self, folder: str, one: File) -> bytes | None:
         """Return a file's content, or None if it has changed since the push."""

@@ -1,0 +1,32 @@
+"""Writes a received file, and checks it against its manifest entry."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+from meshnode.core.host.atomic_files import sync_file
+from meshnode.shipping.bundle import File
+from meshnode.shipping.collect_files import CHUNK_BYTES
+
+
+def write_verified(
+    path: Path, entry: File, read: Callable[[int], bytes], *, mode: int = 0o600, is_durable: bool = False
+) -> bool:
+    """Create a file from the next bytes of a stream, and return whether they match the entry. Raises OSError.
+
+    read: returns up to that many bytes, and none at the end. mode: that of a file which is not executable.
+    """
+    digest, remaining = hashlib.sha256(), entry.size
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL  # which also refuses to follow a link
+    with open(os.open(path, flags, mode | (stat.S_IXUSR if entry.executable else 0)), "wb") as file:
+        while remaining and (chunk := read(min(remaining, CHUNK_BYTES))):
+            digest.update(chunk)
+            remaining -= file.write(chunk)
+        if is_durable:
+            file.flush()
+            sync_file(file.fileno())
+    return not remaining and digest.digest() == entry.digest
