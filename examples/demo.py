@@ -1,22 +1,22 @@
-"""`make demo`: five nodes evaluate a program together; its coordinator is killed mid-run and no work is lost.
+"""`make demo`: an evaluation survives its killed coordinator, and a DSPy job survives its killed host.
 
 Everything runs on this machine over real sockets:
 
 1. Build a dataset from the standard library's docstrings (docstrings.py).
-2. Serve the embedded model over the OpenAI API with 150 ms latency, or use LM_BASE, LM_KEY and LM_MODEL.
-3. Start five node processes with app.py, using the first as the seed.
+2. Serve the embedded model over the OpenAI API, or use LM_BASE, LM_KEY and LM_MODEL.
+3. Start three node processes with app.py, using the first as the seed.
 4. Submit "module_of" as a detached run, and kill the node that coordinates it with SIGKILL at 40 %.
 5. Repeat the evaluation locally. Exit with code 1 if the scores differ.
-6. If DSPy is installed, replace the killed node, then evaluate, compile and save a DSPy program (dspy_demo.py).
-7. Call two model servers through the gateway and kill one of them mid-run (models_demo.py).
-8. If DSPy is installed, submit a GEPA script as a job to a new mesh, and kill its host (job_demo.py).
+6. With --full and DSPy, replace the killed node, then evaluate, compile and save a DSPy program (dspy_demo.py).
+7. With --full, call two model servers through the gateway and kill one of them mid-run (models_demo.py).
+8. With DSPy, submit a script as a job to a new mesh, and kill its host (job_demo.py). Exit with code 1 unless the job
+   returns a program that scores higher on held-out examples.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import signal
 import sys
@@ -33,20 +33,22 @@ from examples import docstrings, dspy_app, dspy_demo, job_demo, models_demo
 from examples.app import app, prompt
 from examples.docstrings import Example
 from examples.model import Model, ModelError
-from examples.processes import ROOT, Failed, Process, Processes, wait_for_voters
+from examples.processes import Failed, Process, Processes, wait_for_voters
 from examples.report import Report
+from meshnode.cli.connection.http_client import get
 from meshnode.core.logs import configure_logs
 from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.models.gateway_address import past_proxies
 
 KILL_AT = 0.4
 STALL_S = 120.0
+LOCAL_THREADS = 48  # the local run only checks the score, so it should not take long
 PROGRAM = "module_of"
 APP = "examples.app:app"
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the demo; return 0 if the distributed and local scores match."""
+    """Run the demo; return 0 if every step passed its check."""
     options = _options(arguments)
     leave_on_signals()
     for name in [name for name in os.environ if name.startswith("MESHNODE_")]:
@@ -75,13 +77,14 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m examples.demo", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--nodes", type=int, default=5, metavar="N", help="number of nodes, at least 3 [5]")
-    parser.add_argument("--examples", type=int, metavar="N", help="only the first N examples [all]")
+    parser.add_argument("--full", action="store_true", help="also show DSPy on the mesh, and model failover")
+    parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes, at least 3 [3]")
+    parser.add_argument("--examples", type=int, default=200, metavar="N", help="only the first N examples [200]")
     parser.add_argument(
-        "--latency", type=float, default=0.15, metavar="S", help="latency of the embedded model in seconds [0.15]"
+        "--latency", type=float, default=0.4, metavar="S", help="latency of the embedded model in seconds [0.4]"
     )
     options = parser.parse_args(arguments)
-    if options.nodes < 3 or (options.examples is not None and options.examples < 10):
+    if options.nodes < 3 or options.examples < 10:
         parser.error("the demo kills the coordinator mid-run, so it needs at least 3 nodes and 10 examples")
     return options
 
@@ -111,24 +114,34 @@ async def _run(
         mesh, killed = await _evaluate_and_kill(node, nodes, dev, report)
         report.shares(mesh, [node.name for node in nodes], killed=killed.name)
         nodes.remove(killed)
+    alone = meshnode.Config(name="alone", port=0, http=False, workers=1, worker_threads=LOCAL_THREADS, app=APP)
+    async with meshnode.Node(alone, app=app) as node:
         with report.progress("locally", len(dev)) as bar:
             local = await node.evaluate(PROGRAM, dev, metric="exact", distributed=False, on_progress=bar)
     report.results(mesh, local)
     if not report.verdict(mesh, local, differing=_differing(mesh, local)):
         return 1
+    if options.full and not await _run_extras(processes, nodes, dev, directory, report):
+        return 1
+    if dspy_app.is_installed():
+        processes.terminate()  # the job has its own mesh
+        await job_demo.run(processes, directory, report)
+    return 0
+
+
+async def _run_extras(
+    processes: Processes, nodes: list[Process], dev: list[Example], directory: Path, report: Report
+) -> bool:
+    """Run the steps of --full on the surviving nodes; return whether they passed."""
     seed = nodes[0].ready["gossip"]
     if dspy_app.is_installed():
-        replacement = await _start_node(processes, options.nodes + 1, "--seed", seed)
+        replacement = await _start_node(processes, len(nodes) + 2, "--seed", seed)
         await _wait_alive([replacement, *nodes])
         train = docstrings.load()[0]
         saved = directory / "compiled.json"
         if not await asyncio.to_thread(dspy_demo.run, replacement.ready["gossip"], train, dev, saved, report):
-            return 1
-    if models_demo.is_installed() and not await models_demo.run(processes, seed, report):
-        return 1
-    if dspy_app.is_installed():
-        await job_demo.run(processes, directory, report)
-    return 0
+            return False
+    return not models_demo.is_installed() or await models_demo.run(processes, seed, report)
 
 
 async def _evaluate_and_kill(
@@ -159,7 +172,7 @@ async def _evaluate_and_kill(
     return result, killed
 
 
-def _data(directory: Path, limit: int | None, report: Report) -> list[Example]:
+def _data(directory: Path, limit: int, report: Report) -> list[Example]:
     """Return the dev examples. Unless DOCSTRINGS is set, first write the dataset for the nodes to load."""
     if "DOCSTRINGS" not in os.environ:
         docstrings.write(directory)
@@ -203,22 +216,14 @@ async def _start_node(processes: Processes, number: int, *more: str) -> Process:
 
 
 async def _wait_alive(nodes: list[Process]) -> None:
-    """Wait until `meshnode members` on the last node lists every node as alive."""
+    """Wait until the last node lists every node as alive."""
     deadline = time.monotonic() + 120.0
     seen: list[dict[str, Any]] = []
     while time.monotonic() < deadline:
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "meshnode", "members", "--json", "--node", nodes[-1].ready["http"]),
-            cwd=ROOT,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        out, err = await process.communicate()
-        if process.returncode != 0:
-            raise Failed(f"`meshnode members` failed: {err.decode().strip()}")
-        seen = json.loads(out)
+        seen = await asyncio.to_thread(get, nodes[-1].ready["http"], "/members")
         if sum(member["state"] == "alive" for member in seen) == len(nodes):
             return
+        await asyncio.sleep(0.1)
     states = ", ".join(f"{member['name']} {member['state']}" for member in seen)
     raise Failed(f"after 120 s {nodes[-1].name} knows only: {states}")
 

@@ -1,4 +1,4 @@
-"""Job demo: a laptop submits an unchanged GEPA script, its host is killed, and another host finishes it."""
+"""Job demo: a laptop submits an unchanged DSPy script, its host is killed, and another host finishes it."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from meshnode.jobs.api import JobHandle
 
 SCRIPT = Path(__file__).parent / "job" / "tune.py"
 HOSTS = ("host-1", "host-2", "host-3")
-KILL_AFTER = 20  # responses
+KILL_AFTER = 55  # responses; the first 50 are the baseline, so this is during the optimization
 TIMEOUT_S = 300.0
 
 
 async def run(processes: Processes, directory: Path, report: Report) -> None:
-    """Run the job on a mesh of its own, since jobs need a mesh key. Raises Failed unless it yields best.json."""
+    """Run the job on a mesh of its own, since jobs need a mesh key. Raises Failed unless the program improves."""
     key = directory / "mesh.key"
     save_keys(key, KeyFile((make_key(),)))
-    base = (await processes.start("vendor", ["lm", "serve", "--latency", "0.3"]).wait_ready(120.0))["base"]
+    base = (await processes.start("vendor", ["lm", "serve", "--latency", "0.2"]).wait_ready(120.0))["base"]
     os.environ.update(OPENAI_BASE_URL=base, OPENAI_API_KEY="made-up-for-the-demo")
 
     async def start(name: str, *more: str) -> Process:
@@ -44,9 +44,16 @@ async def run(processes: Processes, directory: Path, report: Report) -> None:
         await _kill_its_host(job, hosts, report)
         result = await job.wait(TIMEOUT_S)
         saved = await job.download(directory / "results")
-        if result.exit_code != 0 or "best.json" not in saved:
+        if result.exit_code != 0 or not {"best.json", "scores.json"} <= saved.keys():
             raise Failed(f"the job failed: {result.reason}\n{(await job.stored.log(-2000)).text}")
-    report.job_done(result, await asyncio.to_thread(_requests_received, base), saved["best.json"].stat().st_size)
+    if result.attempts < 2:
+        raise Failed("the job ended before its host was killed; run the demo again on a less busy machine")
+    report.job_done(result, await asyncio.to_thread(_requests_received, base))
+    scores = json.loads(saved["scores.json"].read_text())
+    report.job_scores(scores["before"], scores["after"], scores["examples"])
+    if scores["after"] <= scores["before"]:
+        raise Failed("the optimized program scores no higher")
+    report.job_saved(scores["after"] - scores["before"], saved["best.json"].stat().st_size)
 
 
 async def _kill_its_host(job: JobHandle, hosts: list[Process], report: Report) -> None:

@@ -96,11 +96,15 @@ class Processes:
         self._started.append(process)
         return process
 
-    def stop(self) -> None:
-        """Send SIGTERM to every process, then SIGKILL to their groups after at most GRACE_S."""
+    def terminate(self) -> None:
+        """Send SIGTERM to every process started so far, without waiting."""
         for process in self._started:
             if process.popen.poll() is None:
                 process.popen.terminate()
+
+    def stop(self) -> None:
+        """Send SIGTERM to every process, then SIGKILL to their groups after at most GRACE_S."""
+        self.terminate()
         deadline = time.monotonic() + GRACE_S
         try:
             for process in self._started:

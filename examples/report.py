@@ -183,25 +183,35 @@ class Report:
 
     def job(self, run: str, hosts: int) -> None:
         """Introduce the job demo."""
-        self._console.print("[bold]meshnode[/bold]: a laptop submits a GEPA script; its host is killed mid-run\n")
+        self._console.print("[bold]meshnode[/bold]: a laptop submits a DSPy script; its host is killed mid-run\n")
         self._line("script", "examples/job/tune.py, plain DSPy with dspy.LM('openai/gpt-4o-mini')")
-        self._line(
-            "model", "the embedded model stands in for the vendor; it ignores instructions, so GEPA gains nothing"
-        )
+        self._line("model", "a stand-in, not an LLM: it returns the label of the nearest example in the prompt,")
+        self._line("", "so it gains from more and better demos, and says nothing about a real model's gain")
         self._line("submitted", f"job {run}, to a mesh of {hosts} hosts")
 
     def host_killed(self, name: str, pid: int, responses: int) -> None:
         """Report which job host was killed, and when."""
         self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {responses} responses")
 
-    def job_done(self, result: JobResult, received: int, size: int) -> None:
+    def job_done(self, result: JobResult, received: int) -> None:
         """Print what the restart cost. `received` is the number of requests that reached the vendor."""
         replay = result.replay
         self._line(
             "", f"{result.host} restarted the script, and replayed {replay.replayed} of {replay.recorded} responses"
         )
-        self._line("vendor", f"{received} requests, of which {received - replay.replayed - replay.requested} were lost")
-        self._console.print(f"  [green]The laptop has best.json[/green] ({size:,} bytes).\n")
+        repeated = received - replay.replayed - replay.requested
+        self._line("paid again", f"{repeated} of {received} requests; a response in flight dies with its host")
+
+    def job_scores(self, before: float, after: float, examples: int) -> None:
+        """Print the scores that the job's script measured."""
+        self._line("score", f"{before:.1f} before, {after:.1f} after, on {examples} held-out examples")
+
+    def job_saved(self, gain: float, size: int) -> None:
+        """Report that the optimized program was downloaded."""
+        message = (
+            f"  [green]The laptop has best.json[/green] ({size:,} bytes), which scores {gain:.1f} points higher.\n"
+        )
+        self._console.print(message, soft_wrap=True)
 
     def note(self, why: str) -> None:
         """Print the reason the demo is stopping early."""

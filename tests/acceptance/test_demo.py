@@ -1,4 +1,4 @@
-"""`make demo` itself, on fewer examples."""
+"""`make demo-full`, which includes every step of `make demo`, on fewer examples."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def place() -> Iterator[Path]:
 
 def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: Path) -> None:
     # Enough examples that the run would last several more seconds at the time of the kill.
-    command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "160", "--latency", "0.5"]
+    command = [sys.executable, "-m", "examples.demo", "--full", "--examples", "160", "--latency", "0.5"]
     environment = {**os.environ, "DOCSTRINGS": str(written), "TMPDIR": str(place), "MESHNODE_PORT": "1"}
     environment.pop("LM_BASE", None)
     ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=500)
@@ -46,6 +46,13 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
     assert re.search(r"model-1's server \(pid \d+\) got SIGKILL after \d+ answers", out)
     assert "No call failed: 24 of 24 were answered." in out
     assert re.search(r"host-\d restarted the script, and replayed ([1-9]\d+) of \1 responses", out)
+    assert "a stand-in, not an LLM" in out
+    paid = re.search(r"paid again (\d+) of (\d+) requests", out)
+    assert paid, out
+    assert int(paid[1]) <= 8 < 100 < int(paid[2])  # at most one request in flight for each of the script's threads
+    scores = re.search(r"score (\S+) before, (\S+) after, on 50 held-out examples", out)
+    assert scores, out
+    assert 0 < float(scores[1]) <= float(scores[2]) - 10
     assert "The laptop has best.json" in out
     assert ran.stderr == ""
     left = [
