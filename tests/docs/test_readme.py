@@ -1,13 +1,21 @@
-"""Runs the README's local evaluation. tests/netns/test_readme.py runs the parts that need a mesh."""
+"""Checks the README's first screen, and runs its local evaluation. tests/netns/test_readme.py runs the parts that need a mesh."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
-from tests.docs.pages import readme_blocks
+from tests.docs.pages import ROOT, readme_blocks
 from tests.docs.test_commands import arguments, shell_commands
 from tests.support.commands import COMMANDS
+
+
+def test_the_first_screen_names_the_design_and_the_commands() -> None:
+    screen = (ROOT / "README.md").read_text().splitlines()[:45]
+    text = " ".join(screen)
+    assert [term for term in ("ZeroMQ", "gossip", "Raft", "meshnode join", "--seed") if term not in text] == []
+    commands = {line.partition("#")[0].strip() for line in screen}
+    assert {"make demo", "make test", "docker/up 2"} <= commands
 
 
 def test_the_app_is_evaluated_without_a_node(tmp_path: Path) -> None:

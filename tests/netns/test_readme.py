@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,7 +24,9 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(900)]
 
-INSTALL, SCRIPT, STAND_IN, ONE_MACHINE = readme_blocks("meshnode")
+_, INSTALL, THREE_WAYS = readme_blocks("meshnode")
+BY_INVITATION, BY_SEED, _ = THREE_WAYS.split("\n\n")  # tests/docker runs the third
+SCRIPT, STAND_IN, ONE_MACHINE = readme_blocks("Submitting a script")
 (THREE_HOSTS,) = readme_blocks("From one laptop to three hosts")
 APP, EXAMPLES, EVALUATE = readme_blocks("Spreading an evaluation over the hosts")
 
@@ -31,7 +34,7 @@ APP, EXAMPLES, EVALUATE = readme_blocks("Spreading an evaluation over the hosts"
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A new virtual environment with the wheel. No index is reachable, so it borrows the dependencies from this one."""
-    assert INSTALL.startswith("pip install '.[dspy]'")
+    assert INSTALL.splitlines()[-1].startswith("pip install '.[dspy]'")
     folder = tmp_path_factory.mktemp("installed")
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=ROOT, check=True)
     venv.create(environment := folder / "venv", symlinks=True)
@@ -80,6 +83,16 @@ class Shell:
         wait_until(lambda: self(probe) == "0\n", "the model server")
 
 
+def follow(lines: list[str], shells: dict[str, Shell]) -> str:
+    """Run each line on the host in its prompt, with the token that the previous one printed. Return the last output."""
+    output = ""
+    for line in lines:
+        host, _, command = line.partition("$ ")
+        printed = re.search(r"^meshnode join (\S+)$", output, re.MULTILINE)
+        output = shells[host](command.replace("TOKEN", printed[1]) if printed else command)
+    return output
+
+
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[Site]:
     with open_site(tmp_path, "lan") as opened:
@@ -89,6 +102,42 @@ def network(tmp_path: Path) -> Iterator[Site]:
             for pid in processes_with("TMPDIR", opened.lab.temporary):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def servers(network: Site, installed: Path) -> dict[str, Shell]:
+    network.add_host("b", "10.77.0.2")
+    network.add_host("c", "10.77.0.3")
+    return {f"host-{host}": Shell(network, host, installed) for host in "abc"}
+
+
+def assert_the_mesh_survives_its_founder(network: Site, servers: dict[str, Shell]) -> None:
+    def voters(shell: Shell) -> int:
+        return len(json.loads(shell("meshnode status --json"))["voters"])
+
+    wait_until(lambda: all(voters(shell) == 3 for shell in servers.values()), "three voters")
+    for pid in processes_with("HOME", str(network.lab.folder / "a")):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    network.sh("a", "ip link set eth0 down")
+    servers["host-b"]("meshnode vars register temperature float 0.7")
+    assert "0.7" in servers["host-c"]("meshnode vars get temperature")
+
+
+def test_three_invited_servers_survive_the_loss_of_one(network: Site, servers: dict[str, Shell]) -> None:
+    follow(BY_INVITATION.splitlines()[1:], servers)
+    assert_the_mesh_survives_its_founder(network, servers)
+
+
+def test_three_servers_with_a_seed_survive_the_loss_of_one(network: Site, servers: dict[str, Shell]) -> None:
+    keygen, *starts = BY_SEED.replace("host-a:", "10.77.0.1:").splitlines()[1:]  # the lab has no DNS
+    follow([keygen], servers)
+    for host in ("host-b", "host-c"):
+        shutil.copy(servers["host-a"].folder / "mesh.key", servers[host].folder)
+    for line in starts:
+        follow([f"{line} --ready-file ready &"], servers)
+        wait_until((servers[line.partition("$")[0]].folder / "ready").exists, line)
+    assert_the_mesh_survives_its_founder(network, servers)
 
 
 def test_one_machine_without_an_api_key(network: Site, installed: Path) -> None:
@@ -121,11 +170,7 @@ def test_a_server_a_box_behind_nat_and_a_laptop_in_six_commands(network: Site, i
 
     lines = THREE_HOSTS.splitlines()
     assert len(lines) <= 6
-    output = ""
-    for line in lines:
-        host, _, command = line.partition("$ ")
-        printed = re.search(r"^meshnode join (\S+)$", output, re.MULTILINE)
-        output = shells[host](command.replace("TOKEN", printed[1]) if printed else command)
+    output = follow(lines, shells)
     assert "team: accounts" in output
     assert "demos" in json.loads((laptop.folder / "results/best.json").read_text())
 
