@@ -105,7 +105,7 @@ _DEFINED_IN = {
 }
 
 # Public modules available as attributes: `meshnode.runs.load("last")`.
-_MODULES = ("account", "pipelines", "recovery", "runs", "usage")
+_MODULES = ("account", "pipelines", "plugins", "recovery", "runs", "usage")
 
 __all__ = [
     "App",

@@ -18,6 +18,10 @@ import msgspec
 from meshnode.core.text.json_text import to_json
 from meshnode.usage import Tally, Use, counted_also
 
+__all__ = ["step"]
+# Released, and kept only for compatibility.
+__all__ += ["Account", "AccountRecorder", "Keeping", "Step", "recorded_steps", "step_of", "steps"]
+
 MAX_STEPS = 200
 MAX_STEP_BYTES = 64 * 1024  # for a step's inputs, and for its outputs
 

@@ -37,6 +37,37 @@ if TYPE_CHECKING:
 
     from channels.errors import Fault
 
+__all__ = [
+    "AppError",
+    "BudgetUsedUp",
+    "Closed",
+    "ConfigError",
+    "DirectoryInUse",
+    "DirectoryUnusable",
+    "ForeignDirectory",
+    "InvalidInput",
+    "JoinError",
+    "LogDamaged",
+    "MeshError",
+    "MeshTimeout",
+    "Missing",
+    "NoLeader",
+    "NoWorker",
+    "OutcomeUnknown",
+    "Overloaded",
+    "RemoteError",
+    "SnapshotDamaged",
+    "StorageError",
+    "StorageFull",
+    "TooLarge",
+    "UnknownMethod",
+    "Unreachable",
+    "WorkerCrashed",
+    "WriteFailed",
+]
+# Released, and kept only for compatibility.
+__all__ += ["error_of", "from_fault", "to_fault"]
+
 
 class MeshError(Exception):
     """The base class of meshnode's errors.

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
     from meshnode.core.live.service import LiveValues, NodeWatch
     from meshnode.core.state_freshness import Freshness
 
+__all__ = ["Event", "Member", "MemberChange", "Mesh", "Request"]
+# Released, and kept only for compatibility.
+__all__ += ["Caller", "E", "R", "State"]
+
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
 Role: TypeAlias = Literal["node", "client"]
 VoterMode: TypeAlias = Literal["auto", "always", "never"]

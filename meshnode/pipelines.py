@@ -30,6 +30,10 @@ from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Mesh
 
+__all__ = ["Pipeline", "PipelineResult", "StepFailed", "StepResult"]
+# Released, and kept only for compatibility.
+__all__ += ["Step"]
+
 Function: TypeAlias = Callable[[Mapping[str, Any]], Any]  # plain (called in a thread) or async
 #: (name, attributes) -> a context manager around the traced operation
 Span: TypeAlias = Callable[[str, Mapping[str, str]], AbstractContextManager[Any]]

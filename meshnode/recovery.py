@@ -29,6 +29,10 @@ from collections.abc import Mapping
 from functools import cache
 from typing import NamedTuple
 
+__all__ = ["Category", "Reason", "Retry", "Severity", "category_of"]
+# Released, and kept only for compatibility.
+__all__ += ["ErrorInfo", "Helps", "Known", "RetryCondition", "category_of_name", "category_of_status", "status_of"]
+
 
 class Retry(enum.StrEnum):
     """When a retry can succeed."""

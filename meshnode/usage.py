@@ -19,6 +19,10 @@ import msgspec
 from channels.text import readable
 from meshnode.core.text.redaction import hide_in_text
 
+__all__ = ["count"]
+# Released, and kept only for compatibility.
+__all__ += ["FAILING", "MAX_ERROR", "MAX_MODELS", "OTHER", "Tally", "Use", "counted_also", "take", "use_of"]
+
 MAX_MODELS = 32  # bounds memory use and Prometheus label cardinality
 OTHER = "other"
 MAX_ERROR = 300

@@ -19,7 +19,7 @@ LAYERS = (
     ("shipping",),
     ("state",),
     ("programs",),
-    ("models",),
+    ("models", "plugins"),
     ("gateway",),
     ("storage",),
     ("evaluation", "pipelines"),

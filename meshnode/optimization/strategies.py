@@ -19,6 +19,10 @@ from meshnode.optimization import mutation as variation
 from meshnode.optimization.search_space import Candidate, Space, Trial
 from meshnode.programs.state_validation import MODEL
 
+__all__ = ["Overhead", "Strategy"]
+# Released, and kept only for compatibility.
+__all__ += ["Beam", "Bootstrap", "Genetic", "RandomSearch"]
+
 BATCH = 32  # independent candidates to propose at once; workers idle at the end of each batch
 
 

@@ -1,4 +1,4 @@
-"""Checks the README's first screen, and runs its local evaluation. tests/netns/test_readme.py runs the parts that need a mesh."""
+"""The README's first screen and local evaluation. tests/netns/test_readme.py runs the parts that need a mesh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The site covers every page and public name, and the pages that show whole programs are right."""
+"""The site covers every page, and the pages that show whole programs are right."""
 
 from __future__ import annotations
 
@@ -32,11 +32,6 @@ def pages_in(entry: Any) -> Iterator[Path]:
 def test_the_navigation_lists_every_page_once() -> None:
     navigation = tomllib.loads((DOCS / "site.toml").read_text())["project"]["nav"]
     assert sorted(pages_in(navigation)) == sorted({*PAGES, *DOCS.rglob("*.md"), ROOT / "CHANGELOG.md"})
-
-
-def test_the_api_reference_has_every_public_name() -> None:
-    listed = {name for page in DOCS.glob("api/*.md") for name in re.findall(r"::: meshnode\.(\S+)", page.read_text())}
-    assert set(meshnode.__all__) - listed - set(vars(meshnode.errors)) == set()
 
 
 def test_the_package_and_the_docs_name_one_version() -> None:

@@ -27,6 +27,8 @@ from meshnode.integrations.dspy.worker import CALL, ServedProgram
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built
 
+__all__: list[str] = []  # pytest finds the hooks by name
+
 ProgramMeta: Any = type(dspy.Module)
 PROGRAM = "proxied"
 BY_REFERENCE_PREFIX = "dspy-local-"  # name prefix of models passed by reference

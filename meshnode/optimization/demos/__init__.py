@@ -35,4 +35,6 @@ from meshnode.optimization.demos.select import Demos
 Choose = SelectDemos
 Told = SelectionUpdate
 
-__all__ = ["Choose", "Demos", "RoundProgress", "SelectDemos", "Selection", "SelectionUpdate", "Told", "of_proof"]
+__all__ = ["Demos", "RoundProgress", "Selection", "of_proof"]
+# Released, and kept only for compatibility.
+__all__ += ["Choose", "SelectDemos", "SelectionUpdate", "Told"]
