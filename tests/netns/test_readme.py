@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(900)]
 
 _, INSTALL, THREE_WAYS = readme_blocks("meshnode")
-BY_INVITATION, BY_SEED, _ = THREE_WAYS.split("\n\n")  # tests/docker runs the third
+BY_INVITATION, BY_SEED, _ = THREE_WAYS.split("\n\n")  # tests/docker starts the third's compose file
 SCRIPT, STAND_IN, ONE_MACHINE = readme_blocks("Submitting a script")
 (THREE_HOSTS,) = readme_blocks("From one laptop to three hosts")
 APP, EXAMPLES, EVALUATE = readme_blocks("Spreading an evaluation over the hosts")
