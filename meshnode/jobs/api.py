@@ -34,7 +34,7 @@ from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs
 from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
-from meshnode.jobs.reuse import reused_rows
+from meshnode.jobs.reuse import reused_deltas
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
@@ -271,7 +271,7 @@ async def _deltas(
     if missing:
         raise InvalidInput("the job's files do not have the sizes that its project lists; submit it again")
     if reused is not None:
-        async for rows in reused.responses():
-            yield Delta(rows=reused_rows(rows))
+        async for delta in reused_deltas(reused):
+            yield delta
     if request.secrets:  # last, so that an interrupted upload leaves none behind
         yield Delta(parts=[seal(keys, run.run_id, request.secrets)])

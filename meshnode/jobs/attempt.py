@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import msgspec
 
@@ -15,7 +16,8 @@ from meshnode.detached.local_store import LocalStore
 class Attempt:
     """A job's identity and storage during one execution.
 
-    number: counts from 1. secrets: the submitter's variables, by name.
+    number: counts from 1. secrets: the submitter's variables, by name. folders: those whose paths differ between
+    attempts, by name. notes: a private folder for the gateway to create. exact_replay: see `JobOptions`.
     """
 
     run_id: str
@@ -24,6 +26,9 @@ class Attempt:
     secrets: Mapping[str, str] = field(repr=False)
     store: LocalStore
     writer: CopyWriter
+    folders: Mapping[str, Path] = field(default_factory=dict)
+    notes: Path | None = None
+    exact_replay: bool = False
 
 
 class ReplayReport(msgspec.Struct):
@@ -31,6 +36,8 @@ class ReplayReport(msgspec.Struct):
 
     recorded: responses stored before it began. replayed: those that it asked for again. requested: new responses.
     has_diverged: it sent other requests than the earlier attempts did. failed: requests that ended in an error.
+    masked: replayed responses whose request had another time, random code or job folder. difference: if it has
+    diverged, a heading and a diff of its first new request against the nearest recorded one.
     """
 
     recorded: int = 0
@@ -38,3 +45,5 @@ class ReplayReport(msgspec.Struct):
     requested: int = 0
     has_diverged: bool = False
     failed: int = 0
+    masked: int = 0
+    difference: str = ""

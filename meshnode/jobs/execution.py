@@ -161,6 +161,13 @@ class Execution:
                 secrets=secrets,
                 store=self._writer.store,
                 writer=self._writer,
+                folders={
+                    "root": self._workspace.root,
+                    "project": self._workspace.project,
+                    "tmp": self._workspace.temporary,
+                },
+                notes=self._workspace.root / "replay",
+                exact_replay=spec.exact_replay,
             )
             gateway = self._gateway = await stack.enter_async_context(
                 open_attempt_gateway(site.models, site.mesh, attempt)
@@ -311,13 +318,14 @@ class Execution:
 
 _DIVERGED = (
     "warning: the script sends other requests than before, so it pays for them again; "
-    "keep the time, unseeded random values and external data out of its prompts"
+    "`meshnode runs wait` and the job's page show the first one that differs"
 )
 
 
 def describe_replay(report: ReplayReport) -> str:
     """Return one line on how much an attempt replayed."""
-    return f"replayed {report.replayed:,} of {report.recorded:,} recorded responses, and requested {report.requested:,}"
+    line = f"replayed {report.replayed:,} of {report.recorded:,} recorded responses, and requested {report.requested:,}"
+    return f"{line}; {report.masked:,} matched only with another time, id or folder" if report.masked else line
 
 
 async def _remote_budget_error(gateway: AttemptGateway) -> MeshError:

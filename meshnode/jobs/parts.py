@@ -16,6 +16,7 @@ from meshnode.storage.copies import Part
 KIND = JOB
 
 STATE, SPEC, SECRETS, PROJECT, FILES = range(5)  # PROJECT and FILES are lists of files
+CHOICE_PAGES = 200  # see `replay.notes`
 LOG_PAGES = 1_000
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
 FILE_CHUNKS = 2_000_000
@@ -39,6 +40,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     tags: dict[str, str] = {}
     timeout_s: float | None = None
     restart: Restart = "always"
+    exact_replay: bool = False
 
 
 class JobState(msgspec.Struct, kw_only=True):

@@ -36,6 +36,7 @@ class JobOptions(TypedDict, total=False):
     timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
     reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
     by: who submitted it; by default, USER@HOST. stdin: the text that the command reads, for example with `input()`.
+    exact_replay: replay no response to a request that had another time, random code or job folder.
     """
 
     name: str | None
@@ -47,6 +48,7 @@ class JobOptions(TypedDict, total=False):
     timeout_s: float | None
     restart: Restart
     reuse: str | None
+    exact_replay: bool
     notify: str | None
     by: str | None
 
@@ -65,6 +67,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     timeout_s: float | None = None
     restart: Restart = "always"
     reuse: str | None = None
+    exact_replay: bool = False
     notify: str | None = None
     by: str | None = None
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +22,7 @@ import structlog
 from consensus.machines.ledger import NANO, NONE, Rules
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import ConfigError, MeshTimeout, UnknownMethod
+from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
@@ -185,6 +186,13 @@ class Models:
         if not self._is_known(model):
             await self._look_for(model)
         return await self._upstreams.find(model)
+
+    async def upstream_names(self, model: str) -> set[str]:
+        """Return the upstream models that may answer a model's requests; none if it is unavailable."""
+        if not self._is_known(model):
+            with suppress(MeshError):
+                await self._look_for(model)
+        return await self._upstreams.names(model)
 
     def _is_known(self, model: str) -> bool:
         return model in self._endpoints or bool(self._peers.of(model))

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     help="Whether to start an interrupted job again. Use never for a script with side effects. [always]",
 )
 @click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job instead of paying for them.")
+@click.option("--exact-replay", is_flag=True, help="Replay only if a request's times, random ids and paths match too.")
 @notify_option
 @click.option("--folder", metavar="DIR", type=FILE, help="The folder to ship and run in. [.]")
 @click.option("--here", is_flag=True, help="Run the job in the foreground on this machine. No mesh is needed.")

@@ -127,6 +127,9 @@ def finish_job(
         print_status(
             f"warning: {failed:,} of the job's model requests failed; `meshnode logs {result['run']}` may say why"
         )
+    if (difference := result["replay"].get("difference")) and not as_json:
+        for line in f"warning: {difference}".split("\n"):
+            print_status(line)
     if result["status"] != "done":
         reason = f": {result['reason']}" if result["reason"] else ""
         print_status(f"error: job {result['run']} {result['status']}{reason}{'; ' if advice else ''}{advice}")
@@ -144,6 +147,9 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         "responses": f"{replay['requested']:,} new, {replay['replayed']:,} of {replay['recorded']:,} replayed"
         if replay["recorded"]
         else f"{replay['requested']:,}",
+        "masked": f"{masked:,} of the replayed requests had another time, id or folder; --exact-replay forbids that"
+        if (masked := replay.get("masked"))
+        else None,
         "spent": None if result["spent_usd"] is None else dollars(result["spent_usd"]),
     }
     print_pairs({name: value for name, value in pairs.items() if value is not None})

@@ -3,6 +3,12 @@
 listener          the loopback server and its key
 vendor_routes     the variables and URLs by which each vendor's clients arrive
 attempt_gateway   the choice between replaying and sending a request
+matcher           finds the recorded response that a request may get
+request_keys      the hashes of a request
+own_values        the folders, random codes and times that an attempt made up
+notes             the reports of the job's Python, and its recorded choices
+recorded_response whether a response is usable, and its form for this attempt
+difference        the diff of a request against a recorded one
 journal           finds, claims and appends the run's recorded responses
 rows              a request and its response as a row of the run
 sender            sends a request, and waits out outages

@@ -11,13 +11,16 @@ from typing import NoReturn
 import structlog
 from msgspec.structs import replace
 
+from meshnode.core.config.vendors import vendor_of
 from meshnode.errors import Closed, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.listener import Client, Listener
-from meshnode.jobs.replay.rows import RequestKey, RowCodec
+from meshnode.jobs.replay.matcher import Matcher
+from meshnode.jobs.replay.request_keys import RequestKey
+from meshnode.jobs.replay.rows import RowCodec, Source
 from meshnode.jobs.replay.sender import Sender
 from meshnode.mesh import Mesh
 from meshnode.models.refused_runs import budget_error_on_hosts
@@ -30,7 +33,6 @@ CALLER_HEADER = b"x-meshnode-caller"
 FINISH_S = 30.0  # how long requests in flight may take after the script has ended
 CLAIM_S = 1.0  # how long a recorded response is left to its own caller
 DIVERGED_AFTER = 50  # new responses in a row while recorded ones are left
-MAX_RECENT = 4096
 MAX_BROKEN_STREAMS = 2  # restarts for one request, after which the script gets the error
 
 
@@ -58,6 +60,8 @@ class AttemptGateway:
 
     def __init__(self, models: Models, mesh: Mesh, attempt: Attempt, journal: Journal) -> None:
         self._mesh = mesh
+        self._models = models
+        self._own_models = models.with_keys(attempt.secrets)  # opens no endpoint
         self._opened_at = time.monotonic()
         self._journal = journal
         self._writer = attempt.writer
@@ -65,14 +69,13 @@ class AttemptGateway:
         self._origin = Origin(run=attempt.run_id)
         self._flights: dict[Flight, asyncio.Task[None]] = {}
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
-        self._recent: dict[bytes, int] = {}  # row indexes by digest, until the client's cache surely has them
-        self._trusts_callers = True
-        self._new_in_a_row = 0
+        self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
         self._sender = Sender(models, attempt.secrets, self._interruption)
         listener = Listener(self._respond, models, attempt.secrets, self._sender.offered)
-        self.server, self.environment = listener.server, listener.environment
+        self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.report = ReplayReport(recorded=len(journal))
+        self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, claim_s=CLAIM_S)
 
     @property
     def waiting(self) -> str | None:
@@ -106,24 +109,34 @@ class AttemptGateway:
             await asyncio.gather(*self._flights.values(), return_exceptions=True)
             await self._journal.aclose()
             await self._sender.aclose()
-        if self._interruption.error is None and self.report.requested and self.report.replayed < self.report.recorded:
-            self.report.has_diverged = True
+        if self._interruption.error is None or not self.report.replayed:  # otherwise the rest might still have replayed
+            self._check_divergence()
+        if self._explaining is not None:
+            await self._explaining
 
     # The script's side.
 
     async def _respond(self, call: Call, client: Client) -> Answer:
         """Return the recorded response to a request, or else a new one."""
         call = with_changes(call, origin=replace(self._origin, trace=call.origin.trace))
-        key = RequestKey.of(call, client.headers.get(CALLER_HEADER, b""))
-        if (index := await self._claim(key)) is not None:
-            return await self._replay(call, index)
+        notes = self._journal.notes
+        notes.update()
+        key = RequestKey.of(call, client.headers.get(CALLER_HEADER, b""), client.server, notes.own_values)
+        try:
+            recorded = await self._matcher.find(call, key, client.server)
+        except MeshError as error:
+            self._interruption.report(StorageError(f"cannot read a recorded response: {error}"))
+            await _hold()
+        if recorded is not None:
+            self._sender.note_success(call)
+            return recorded
         try:
             self._writer.check()
         except StorageError as error:
             self._interruption.report(error)
         if self._interruption.is_stopping.is_set():
             await _hold()
-        flight = client.flight = self._join(key) or self._start(call, key)
+        flight = client.flight = self._join(key) or self._start(call, key, client.server)
         flight.clients += 1
         try:
             return await flight.response()
@@ -133,84 +146,50 @@ class AttemptGateway:
                 self._interruption.report(Unreachable(self.waiting or "the script timed out during an outage"))
             raise
 
-    async def _claim(self, key: RequestKey) -> int | None:
-        """Return the index of the row that answers a request."""
-        journal = self._journal
-        if key.digest in self._recent:
-            return self._recent[key.digest]
-        index = journal.claim(key.digest)
-        if index is None and not key.is_cached and journal.has(key.request):
-            # Another caller got this response. It will claim it shortly, unless the script has been restructured.
-            if self._trusts_callers:
-                await asyncio.sleep(CLAIM_S)
-            if (index := journal.claim(key.request)) is not None:
-                self._trusts_callers = False
-        if index is not None:
-            self._remember(key, index)
-            if index < journal.first_new_index:
-                self.report.replayed += 1
-                self._new_in_a_row = 0
-        return index
-
-    async def _replay(self, call: Call, index: int) -> Answer:
-        try:
-            response = self._codec.decode(await self._journal.read(index))
-        except MeshError as error:
-            self._interruption.report(StorageError(f"cannot read a recorded response: {error}"))
-            await _hold()
-        self._sender.note_success(call)
-        return response
-
     def _join(self, key: RequestKey) -> Flight | None:
         """Return the flight of an equal cached request, or one that a client gave up before this retry."""
-        flights = self._joinable.get(key.request, {})
-        same = (one for one in flights if key.is_cached and flights[one] == key)
+        flights = self._joinable.get(key.raw, {})
+        same = (one for one in flights if key.is_cached and flights[one].caller == key.caller)
         return next(same, None) or next((one for one in flights if not one.clients), None)
 
-    def _start(self, call: Call, key: RequestKey) -> Flight:
+    def _start(self, call: Call, key: RequestKey, server: str) -> Flight:
         flight = Flight()
-        self._joinable.setdefault(key.request, {})[flight] = key
-        self._flights[flight] = asyncio.create_task(self._fly(call, key, flight))
+        self._joinable.setdefault(key.raw, {})[flight] = key
+        self._flights[flight] = asyncio.create_task(self._fly(call, key, server, flight))
         return flight
-
-    def _remember(self, key: RequestKey, index: int) -> None:
-        if key.is_cached:
-            self._recent[key.digest] = index
-            if len(self._recent) > MAX_RECENT:
-                del self._recent[next(iter(self._recent))]
 
     # The model's side.
 
-    async def _fly(self, call: Call, key: RequestKey, flight: Flight) -> None:
+    async def _fly(self, call: Call, key: RequestKey, server: str, flight: Flight) -> None:
         try:
-            await self._request_and_record(call, key, flight)
+            await self._request_and_record(call, key, server, flight)
         except Exception as error:
             log.error("a job's model request failed", run=self._origin.run, exc_info=error)
             flight.finish(MeshError(f"{type(error).__name__} while handling the request; see the node's log"))
         finally:
             del self._flights[flight]
-            del self._joinable[key.request][flight]
-            if not self._joinable[key.request]:
-                del self._joinable[key.request]
+            del self._joinable[key.raw][flight]
+            if not self._joinable[key.raw]:
+                del self._joinable[key.raw]
 
-    async def _request_and_record(self, call: Call, key: RequestKey, flight: Flight) -> None:
+    async def _request_and_record(self, call: Call, key: RequestKey, server: str, flight: Flight) -> None:
         """Finish the flight, unless the script is to be stopped without a response."""
         began_s = time.monotonic()
         if (result := await self._sender.send_until_final(call, flight)) is None:
             return
         outcome, error = result
         response = outcome if error is None and isinstance(outcome, Answer) else None
+        seconds = time.monotonic() - began_s
+        source = Source(server) if server or response is None else await self._matcher.source_of(call, response)
         try:
-            index = await self._journal.append(
-                self._codec.encode(call, key, response, error, time.monotonic() - began_s)
-            )
+            index = await self._journal.append(self._codec.encode(call, key, source, response, error, seconds))
         except MeshError as problem:
             self._interruption.report(StorageError(f"cannot record a response: {problem}"))
             return
         if error is None:
             self._count_new_response(call)
             if flight.clients:
-                self._remember(key, index)
+                self._matcher.remember(key, index)
             else:
                 self._journal.release(key.digest, index)
         elif flight.has_begun and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
@@ -220,12 +199,24 @@ class AttemptGateway:
             self.report.failed += 1
         flight.finish(outcome)
 
+    async def _upstreams_of(self, model: str) -> set[str]:
+        if not self._own_models.serves(model, self._sender.offered):
+            return await self._models.upstream_names(model)
+        vendor = vendor_of(model)
+        return {model.removeprefix(f"{vendor.name}/") if vendor else model}
+
     def _count_new_response(self, call: Call) -> None:
         self._sender.note_success(call)
         self.report.requested += 1
-        self._new_in_a_row += 1
-        if self._new_in_a_row >= DIVERGED_AFTER and self.report.replayed < self.report.recorded:
-            self.report.has_diverged = True
+        self._matcher.new_in_a_row += 1
+        if self._matcher.new_in_a_row >= DIVERGED_AFTER:
+            self._check_divergence()
+
+    def _check_divergence(self) -> None:
+        report = self.report
+        if report.requested and report.replayed < report.recorded and not report.has_diverged:
+            report.has_diverged = True
+            self._explaining = asyncio.create_task(self._matcher.explain())
 
 
 async def _hold() -> NoReturn:

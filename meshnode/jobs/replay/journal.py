@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, insort
 from collections import Counter, deque
+from contextlib import suppress
+from heapq import nsmallest
 
 from msgspec.structs import replace
 
 from meshnode.errors import MeshError, StorageError
 from meshnode.jobs.attempt import Attempt
+from meshnode.jobs.replay.notes import Notes
+from meshnode.jobs.replay.request_keys import LEGACY_DIGEST_BYTES, lookups_of
 from meshnode.storage.copies import Delta
 from meshnode.storage.runs import Finished, Scored
 
@@ -22,12 +26,15 @@ class Journal:
     """Hands out each recorded response once, and appends new ones.
 
     failures: the number of failed rows by digest. They are never replayed. first_new_index: where this attempt's
-    rows begin.
+    rows begin. has_legacy_rows: some are of release 7b1e5c0. notes: their choices are stored with the next rows.
     """
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
-        self._unclaimed: list[bytes] = []  # digest and index, sorted; a fifth of the memory of nested dicts
+        self.notes = Notes(attempt)
+        self.has_legacy_rows = False
+        self._unclaimed: set[int] = set()
+        self._entries: list[bytes] = []  # lookup and index, sorted; a fifth of the memory of nested dicts
         self._next_index = 0
         self._unwritten: deque[tuple[Finished, asyncio.Future[None]]] = deque()
         self._writing: asyncio.Task[None] | None = None
@@ -40,28 +47,46 @@ class Journal:
         return len(self._unclaimed)
 
     async def load(self) -> None:
-        """Index the run's rows. Raises StorageError."""
+        """Index the run's rows, and open the notes. Raises StorageError."""
         while page := await self._page(self._next_index):
             self._next_index = page[-1].index + 1
-            self._unclaimed += [_entry(row.digest, row.index) for row in page if not row.failed]
-            self.failures.update(row.digest for row in page if row.failed)
-        self._unclaimed.sort()
+            for row in page:
+                if row.failed:
+                    self.failures[row.digest] += 1
+                else:
+                    self._entries += _entries(row.digest, row.index)
+                    self._unclaimed.add(row.index)
+                    self.has_legacy_rows |= len(row.digest) == LEGACY_DIGEST_BYTES
+        self._entries.sort()
         self.first_new_index = self._next_index
+        await self.notes.open(has_legacy_rows=self.has_legacy_rows)
 
     def has(self, prefix: bytes) -> bool:
-        """Return whether the digest of an unclaimed row starts with `prefix`."""
-        at = bisect_left(self._unclaimed, prefix)
-        return at < len(self._unclaimed) and self._unclaimed[at].startswith(prefix)
+        """Return whether an unclaimed row has a lookup that starts with `prefix`; see `lookups_of`."""
+        entries, at = self._entries, bisect_left(self._entries, prefix)
+        while at < len(entries) and entries[at].startswith(prefix):
+            if int.from_bytes(entries[at][-_INDEX_BYTES:]) in self._unclaimed:
+                return True
+            del entries[at]  # claimed by its other lookup
+        return False
 
     def claim(self, prefix: bytes) -> int | None:
-        """Take the first unclaimed row whose digest starts with `prefix`, and return its index."""
+        """Take the first unclaimed row that has such a lookup, and return its index."""
         if not self.has(prefix):
             return None
-        return int.from_bytes(self._unclaimed.pop(bisect_left(self._unclaimed, prefix))[-_INDEX_BYTES:])
+        index = int.from_bytes(self._entries.pop(bisect_left(self._entries, prefix))[-_INDEX_BYTES:])
+        self._unclaimed.remove(index)
+        return index
 
     def release(self, digest: bytes, index: int) -> None:
         """Offer a row that no client has received to the next equal request."""
-        insort(self._unclaimed, _entry(digest, index))
+        self._unclaimed.add(index)
+        for entry in _entries(digest, index):
+            insort(self._entries, entry)
+
+    def unused(self, limit: int) -> list[int]:
+        """Return the indexes of the earlier attempts' first rows that nobody has claimed."""
+        return [index for index in nsmallest(limit, self._unclaimed) if index < self.first_new_index]
 
     async def read(self, index: int) -> Finished:
         """Return a row. Concurrent reads share a query. Raises MeshError."""
@@ -84,8 +109,14 @@ class Journal:
         return index
 
     async def aclose(self) -> None:
-        """Wait for the reads and writes in progress."""
-        await asyncio.gather(*filter(None, (self._reading, self._writing)))
+        """Wait for the reads and writes in progress, and store the last choices."""
+        try:
+            await asyncio.gather(*filter(None, (self._reading, self._writing)))
+            if pages := self.notes.take_parts():
+                with suppress(MeshError):  # no recorded request depends on them
+                    await self._attempt.writer.write(Delta(parts=pages))
+        finally:
+            self.notes.close()
 
     async def _page(self, first: int) -> list[Scored]:
         """Return the digests of the next rows, skipping any gap in the indexes."""
@@ -123,7 +154,7 @@ class Journal:
                 size += len(batch[-1][0].outcome)
             problem = None
             try:
-                await self._attempt.writer.write(Delta(rows=[row for row, _ in batch]))
+                await self._attempt.writer.write(Delta(parts=self.notes.take_parts(), rows=[row for row, _ in batch]))
             except MeshError as error:
                 problem = error
             for written in (one for _, one in batch if not one.done()):
@@ -133,5 +164,5 @@ class Journal:
                     written.set_exception(problem)
 
 
-def _entry(digest: bytes, index: int) -> bytes:
-    return digest + index.to_bytes(_INDEX_BYTES)
+def _entries(digest: bytes, index: int) -> list[bytes]:
+    return [lookup + index.to_bytes(_INDEX_BYTES) for lookup in lookups_of(digest)]

@@ -1,7 +1,8 @@
 """Encodes a model request and its response as a row of the job's run.
 
     example      the request's JSON
-    prediction   {"output": the generated text, "body" or "events": the response as it was sent}
+    prediction   {"output": the generated text, "body", "events" or "base64": the response as it was sent}, and where
+                 they apply, "content_type", "masked" (the request's own values), "server" and "upstreams"
     digest       a `RequestKey`
 
 Secrets are replaced by their names, and put back for replay.
@@ -11,9 +12,9 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator, Mapping
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
@@ -26,12 +27,14 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.stored_row import packed_values, to_finished
+from meshnode.jobs.replay.own_values import OwnValue
+from meshnode.jobs.replay.recorded_response import RecordedResponse
+from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.programs.tasks.result import TaskError
 from meshnode.storage.runs import Finished
 from meshnode.usage import Use
 
-CACHED = b"cache "  # starts the caller of a request whose response the client will cache
 MIN_SECRET_LENGTH = 6
 #: The fields that lead to generated text, in a response or a stream event of any format.
 _TEXT_FIELDS = (
@@ -40,27 +43,27 @@ _TEXT_FIELDS = (
 )  # fmt: skip
 
 
-class RequestKey(NamedTuple):
-    """Hashes of a request and of the part of the script that sent it; see `meshnode/jobs/startup`.
+class Source(NamedTuple):
+    """The origin of a response. server: see `Client`. upstreams: the models that may have given it, if known."""
 
-    is_cached: the client caches the response, so it expects all requests with this key to get the same one.
-    """
+    server: str = ""
+    upstreams: Sequence[str] = ()
 
-    request: bytes
-    caller: bytes
-    is_cached: bool
 
-    @classmethod
-    def of(cls, call: Call, caller: bytes) -> RequestKey:
-        """Return the key of a request. caller: its `x-meshnode-caller` header, or b""."""
-        is_cached = caller.startswith(CACHED)
-        request = blake2b(f"{call.form} {is_cached} {call.model!r} ".encode() + call.body, digest_size=24).digest()
-        return cls(request, blake2b(caller, digest_size=8).digest(), is_cached)
+class Recording(NamedTuple):
+    """A successful row. values: those that its request masked. content_type: empty for JSON and server-sent events."""
 
-    @property
-    def digest(self) -> bytes:
-        """The row's digest."""
-        return self.request + self.caller
+    response: RecordedResponse
+    content_type: str
+    is_stream: bool
+    values: list[OwnValue]
+    source: Source
+
+    def answer(self, body: bytes) -> Answer:
+        """Return the response for a client, with this body."""
+        headers = {"x-meshnode-cache": "replay"} | ({"content-type": self.content_type} if self.content_type else {})
+        response = Answer(200, body, headers=headers)
+        return Answer(200, chunks=response.chunks, headers=headers) if self.is_stream else response
 
 
 class RowCodec:
@@ -75,16 +78,20 @@ class RowCodec:
                     self._placeholders[form] = f"<{'escaped ' * number}secret {name}>"
 
     def encode(
-        self, call: Call, key: RequestKey, response: Answer | None, error: MeshError | None, seconds: float
+        self,
+        call: Call,
+        key: RequestKey,
+        source: Source,
+        response: Answer | None,
+        error: MeshError | None,
+        seconds: float,
     ) -> Finished:
         """Return a row with index 0. response: read to its end; None if the request failed."""
         prediction, failure, use = None, None, Use(readable(call.model))
         if response is not None:
-            assert response.body is not None
-            is_stream = call.stream and not response.body.lstrip().startswith(b"{")
-            text = self.hide(response.body.decode(errors="surrogateescape"))
-            output = "" if call.form == "embeddings" else self.hide(_output_of(response.body, is_stream))
-            prediction = {"output": output, "events" if is_stream else "body": text}
+            values = [[self.hide(kind), self.hide(text)] for kind, text in key.values]
+            extras = {"masked": values, "server": self.hide(source.server), "upstreams": list(source.upstreams)}
+            prediction = self._prediction(call, response) | {name: value for name, value in extras.items() if value}
             usage = response.usage or Usage()
             use.answered, use.prompt_tokens, use.completion_tokens = 1, usage.prompt, usage.completion
             use.priced, use.money = int(usage.money is not None), usage.money or 0
@@ -95,14 +102,42 @@ class RowCodec:
         row = Row(0, 0.0, prediction, failure, self._node, seconds, example=example, at=time.time(), account=account)
         return to_finished(row, key.digest)
 
-    def decode(self, row: Finished) -> Answer:
+    def _prediction(self, call: Call, response: Answer) -> dict[str, Any]:
+        assert response.body is not None
+        body, content_type = response.body, response.headers.get("content-type", "")
+        text, is_events = body.decode(errors="surrogateescape"), content_type.startswith("text/event-stream")
+        if content_type and not is_events and not content_type.startswith("application/json"):
+            field, stored = "events" if call.stream else "body", self.hide(text)
+            if not content_type.startswith("text/") and "json" not in content_type:
+                # A secret cannot be cut out from under a checksum, so such a response is not stored.
+                field, stored = "base64", b64encode(body).decode() if stored == text else ""
+            return {"output": "", field: stored, "content_type": content_type}
+        is_stream = (call.stream or is_events) and not body.lstrip().startswith((b"{", b"["))
+        output = "" if call.form == "embeddings" else self.hide(_output_of(body, is_stream))
+        return {"output": output, "events" if is_stream else "body": self.hide(text)}
+
+    def decode(self, row: Finished) -> Recording:
         """Return the response in a successful row."""
         prediction = unpack(packed_values(row)[1] or b"")
-        text = prediction.get("events") or prediction["body"]
+        content_type, is_stream = prediction.get("content_type", ""), "events" in prediction
+        if "base64" in prediction:
+            response = RecordedResponse(b64decode(prediction["base64"]), "binary")
+        else:
+            body = self._reveal(prediction["events" if is_stream else "body"]).encode(errors="surrogateescape")
+            response = RecordedResponse(body, "events" if is_stream and not content_type else "body")
+        values = [OwnValue(kind, self._reveal(text)) for kind, text in prediction.get("masked", ())]
+        source = Source(prediction.get("server", ""), prediction.get("upstreams", ()))
+        return Recording(response, content_type, is_stream, values, source)
+
+    def request_of(self, row: Finished) -> str:
+        """Return a row's request as JSON, without secrets."""
+        example = unpack(packed_values(row)[0])
+        return example if isinstance(example, str) else json.dumps(example)
+
+    def _reveal(self, text: str) -> str:
         for secret, placeholder in self._placeholders.items():
             text = text.replace(placeholder, secret)
-        response = Answer(200, text.encode(errors="surrogateescape"), headers={"x-meshnode-cache": "replay"})
-        return Answer(200, chunks=response.chunks, headers=response.headers) if "events" in prediction else response
+        return text
 
     def _example(self, call: Call) -> bytes:
         text = self.hide(call.body.decode(errors="replace"))

@@ -6,7 +6,7 @@ The order in which equal requests arrive differs between attempts, so it cannot 
     x-meshnode-caller: cache 7 0    the first request after a miss in DSPy's cache, with rollout_id 7. Concurrent misses
                                     share a response, so it does not matter which of them fills the cache.
 
-A request without the header is matched in order of arrival.
+A label only chooses among equal requests. Those without one are matched in order of arrival.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextvars
 import itertools
 import os
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -46,20 +47,33 @@ _threads = threading.local()
 
 def current() -> Caller:
     """Return the running caller."""
-    caller = _current.get(None) or getattr(_threads, "caller", None)
+    caller = _current.get(None)
+    if caller is None or caller is getattr(_threads, "submitter", None):
+        caller = getattr(_threads, "caller", None)
     if caller is None:
         thread = threading.current_thread()
         caller = _threads.caller = Caller("" if thread is threading.main_thread() else thread.name)
     return caller
 
 
+def _is_in_to_thread() -> bool:
+    """Return whether `asyncio.to_thread` is submitting. Its call continues a task, which waits for it."""
+    frame: Any = sys._getframe()
+    for _ in range(10):
+        if frame is None or frame.f_globals.get("__name__") == "asyncio.threads":
+            return frame is not None
+        frame = frame.f_back
+    return False
+
+
 def _submit(submit: Callable[..., Any], pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     number = next(vars(pool).setdefault("_meshnode_calls", itertools.count()))
-    caller = Caller(f"{current().name}/{number}")
+    # A call may run in a copy of its task's context. It is still a caller of its own, since it has siblings.
+    parent, task = current(), None if _is_in_to_thread() else _current.get(None)
+    caller = Caller(f"{parent.name}/{number}", parent.miss if parent is task else None)
 
     def run() -> Any:
-        # Not a context variable: `asyncio.to_thread` brings its task's context, whose caller must prevail.
-        _threads.caller = caller
+        _threads.caller, _threads.submitter = caller, task
         return function(*args, **kwargs)
 
     return submit(pool, run)

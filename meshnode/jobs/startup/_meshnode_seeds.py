@@ -5,19 +5,24 @@ Every generator and child process gets a seed of its own, so they stay as indepe
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import os
 import random
+import re
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from _meshnode_callers import current  # type: ignore[import-not-found] # top-level in a job
 from _meshnode_hooks import when_imported, wrap  # type: ignore[import-not-found] # top-level in a job
+from _meshnode_notes import FOLDER, note, recorded  # type: ignore[import-not-found] # top-level in a job
 
 SEED = "_MESHNODE_JOB_SEED"
 PROCESS = "_MESHNODE_JOB_PROCESS"  # this process's path in the job's process tree
 _UNSEEDED = ("tempfile", "multiprocessing")  # they need names that no earlier attempt has used
+_WORKER = re.compile(r"from multiprocessing\.|--multiprocessing-fork|\bloky\.backend")  # named in `_bootstrap`
 
 _counters: dict[tuple[str, str], Iterator[int]] = {}
 
@@ -26,6 +31,43 @@ def _next_name(kind: str) -> str:
     """Return a new name for a generator or child process, which is the same in every attempt."""
     key = current().name, kind
     return f"{os.environ.get(PROCESS, '')[-500:]}{key[0]}>{kind}{next(_counters.setdefault(key, itertools.count()))}"
+
+
+def next_site(kind: str) -> str:
+    """Return a short name for the running caller's next choice of a kind, which is the same in every attempt."""
+    return _hash(_next_name(kind))
+
+
+def _hash(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+
+
+def _command() -> list[str]:
+    with suppress(OSError), open("/proc/self/cmdline", errors="replace") as file:
+        return file.read().split("\0")[1:]
+    return getattr(sys, "orig_argv", ["", *sys.argv])[1:]
+
+
+def _name_process() -> None:
+    """Tell apart the processes that inherit one name, such as those of a shell script.
+
+    They are numbered as they start. Concurrent ones start in any order, so a command first tries its earlier numbers.
+    """
+    inherited, command = os.environ.get(PROCESS, ""), " ".join(_command())
+    if _WORKER.search(command):
+        return
+    site = _hash(f"{inherited} {command.replace(os.getcwd(), '').replace(os.environ.get('TMPDIR', ''), '')}")
+    numbers = recorded("seed").get(site, [])
+    # Release 7b1e5c0 gave them all one seed. With its responses, the first run of each script keeps that seed.
+    script = os.path.basename(sys.argv[0]) if "legacy" in recorded("seed") else ""
+    for number in itertools.chain(numbers, itertools.count()):
+        name = f"{inherited}#{script}{number}" if number else inherited
+        with suppress(FileExistsError):
+            os.mkdir(os.path.join(os.environ[FOLDER], _hash(f"{name} {script}")))
+            os.environ[PROCESS] = name
+            if number not in numbers:
+                note("choice", "seed", site, number)
+            return
 
 
 def _generator(name: str) -> random.Random:
@@ -74,6 +116,8 @@ def _after_fork() -> None:
 
 def install() -> None:
     """Seed this process, and arrange for the seeds of later generators and processes."""
+    with suppress(KeyError, OSError):
+        _name_process()
     _seed_process()
     when_imported("numpy.random", _seed_numpy)
     wrap("random", "Random.__init__", _init_random)

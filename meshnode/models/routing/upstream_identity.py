@@ -53,6 +53,16 @@ class GetUpstream(Request[Upstream | None], array_like=True, frozen=True):
     model: str
 
 
+class GetUpstreamNames(Request[list[str]], array_like=True, frozen=True):
+    """Request for the upstream model of a node's endpoint, or those of a group's members."""
+
+    command: ClassVar[str] = "mesh.models.upstream_names"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = list[str]
+
+    model: str
+
+
 def upstream_of(name: str, settings: ModelSettings) -> Upstream:
     """Return the upstream of a configured endpoint."""
     host = urlsplit(settings.base or "https://api.openai.com").hostname or ""
@@ -87,7 +97,34 @@ class UpstreamDirectory:
         self._local = local
         self._endpoints_of = endpoints_of
         self._known: dict[bytes, Upstream] = {}
+        self._names: dict[bytes, list[str]] = {}
         mesh.serve(GetUpstream, lambda request, _: self._of_local(request.model))
+        mesh.serve(GetUpstreamNames, lambda request, _: self._local_names(request.model))
+
+    async def names(self, model: str, *, with_groups: bool = True) -> set[str]:
+        """Return the upstream models that may answer a model's requests, as far as their nodes respond."""
+        found: set[str] = set()
+        for endpoint in self._endpoints_of(model):
+            offer = endpoint.offer()
+            if with_groups or not offer.chooses:
+                with suppress(MeshError):  # a departing node, or one of an earlier release
+                    found.update(self._names.get(offer.upstream) or await self._fetch_names(endpoint.node_id, offer))
+        return found
+
+    async def _fetch_names(self, node_id: str, offer: Offer) -> list[str]:
+        names = await self._mesh.request(node_id, GetUpstreamNames(offer.model), timeout_s=REQUEST_TIMEOUT_S)
+        if len(self._names) >= MAX_CACHED:
+            self._names.clear()
+        if offer.upstream:
+            self._names[offer.upstream] = names
+        return names
+
+    async def _local_names(self, model: str) -> list[str]:
+        if (endpoint := self._local(model)) is None:
+            return []
+        if not endpoint.settings.any_of:
+            return [endpoint.settings.model or model]
+        return [name for member in endpoint.settings.any_of for name in await self.names(member, with_groups=False)]
 
     async def find(self, model: str, *, with_groups: bool = True) -> Upstream | None:
         """Return the upstream that a model's endpoints share. Raises Unreachable if none of their nodes responds."""

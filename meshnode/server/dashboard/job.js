@@ -40,6 +40,7 @@ class JobPage {
       ["requests", formatNumber(run.done)],
       run.failed && ["failed", formatNumber(run.failed)],
       replay && ["replayed", `${formatNumber(replay.replayed)} of ${formatNumber(replay.recorded)}${replay.has_diverged ? ", diverged" : ""}`],
+      replay?.masked && ["with another time, id or folder", formatNumber(replay.masked)],
       Number.isInteger(code) && ["exit code", String(code)],
       duration && ["duration", formatEta(duration)],
       result?.attempts && [`attempt ${result.attempts} on`, result.host],
@@ -48,6 +49,10 @@ class JobPage {
       run.by && ["by", run.by],
       run.models.length && ["models", formatModelUsage(run.models)],
     ].filter(Boolean));
+    const [heading, ...diff] = (replay?.difference ?? "").split("\n");
+    $("difference").hidden = !heading;
+    setText($("difference-note"), heading);
+    setText($("difference-text"), diff.join("\n"));
     this.drawFiles(result?.files ?? [], status);
   }
 

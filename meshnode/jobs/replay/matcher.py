@@ -1,0 +1,173 @@
+"""Finds the recorded response that a request may get, and explains why the first new request got none."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from channels.text import readable
+from meshnode.errors import MeshError
+from meshnode.jobs.attempt import Attempt, ReplayReport
+from meshnode.jobs.replay import difference
+from meshnode.jobs.replay.journal import Journal
+from meshnode.jobs.replay.own_values import OwnValue
+from meshnode.jobs.replay.request_keys import RequestKey, legacy_hashes
+from meshnode.jobs.replay.rows import RowCodec, Source
+from meshnode.models.request_types import UNMETERED, Answer, Call
+from meshnode.storage.runs import Finished
+
+MAX_RECENT = 4096
+MAX_COMPARED = 512  # unused rows among which the nearest is sought
+COMPARED_AT_ONCE = 32
+
+
+class _Miss(NamedTuple):
+    """A request without a recorded response. rejected: the index of a row that matched, and why it was not used."""
+
+    call: Call
+    values: Sequence[OwnValue]
+    server: str
+    rejected: tuple[int, str] | None
+
+
+class Matcher:
+    """Hands out an attempt's recorded responses, and counts them in `report`.
+
+    upstreams_of: returns the upstream models behind a name in the mesh. claim_s: how long a response is left to its
+    own caller. new_in_a_row: the new responses since the last replayed one.
+    """
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        journal: Journal,
+        codec: RowCodec,
+        report: ReplayReport,
+        upstreams_of: Callable[[str], Awaitable[set[str]]],
+        *,
+        claim_s: float,
+    ) -> None:
+        self.new_in_a_row = 0
+        self._is_exact = attempt.exact_replay
+        self._journal = journal
+        self._codec = codec
+        self._report = report
+        self._upstreams_of = upstreams_of
+        self._claim_s = claim_s
+        self._upstreams: dict[str, set[str]] = {}  # by model, as of its first replayed request
+        self._recent: dict[bytes, int] = {}  # row indexes, until the client's cache surely has their responses
+        self._first_miss: _Miss | None = None
+
+    async def find(self, call: Call, key: RequestKey, server: str) -> Answer | None:
+        """Return a recorded response, with this attempt's own values. Raises MeshError if a row cannot be read."""
+        journal, report, rejected = self._journal, self._report, None
+        hashes = [key.exact, *(legacy_hashes(call) if journal.has_legacy_rows and not server else ())]
+        if key.values and not self._is_exact:
+            hashes.append(key.masked)
+        while (claimed := await self._claim(key, hashes)) is not None:
+            index, is_counted = claimed
+            row = await journal.read(index)
+            recording = self._codec.decode(row)
+            is_masked = bool(recording.values) and not row.digest.startswith(key.exact)
+            body: bytes | None = recording.response.body
+            if call.form not in UNMETERED and not recording.response.is_usable():
+                report.recorded -= is_counted
+            elif index < journal.first_new_index and (
+                change := await self._changed_model(call.model, recording.source)
+            ):
+                rejected = rejected or (index, change)
+            elif (
+                is_masked and (body := recording.response.with_values(recording.values, key.values, call.body)) is None
+            ):
+                rejected = rejected or (index, "its response depends on the earlier time, id or folder")
+            else:
+                if is_counted:
+                    report.replayed, report.masked, self.new_in_a_row = (
+                        report.replayed + 1,
+                        report.masked + is_masked,
+                        0,
+                    )
+                return recording.answer(body or b"")
+            self._recent.pop(key.raw + key.caller, None)
+        if self._first_miss is None and report.replayed < report.recorded:
+            self._first_miss = _Miss(call, key.values, server, rejected)
+        return None
+
+    def remember(self, key: RequestKey, index: int) -> None:
+        """Give a row to the requests that race for the same entry of the client's cache."""
+        if key.is_cached:
+            self._recent[key.raw + key.caller] = index
+            if len(self._recent) > MAX_RECENT:
+                del self._recent[next(iter(self._recent))]
+
+    async def source_of(self, call: Call, response: Answer) -> Source:
+        """Return the origin of a new response from a model of the mesh. A group's endpoint names its member."""
+        member = response.endpoint.partition("/")[2] or call.model
+        return Source("", sorted(await self._upstreams_of(member) or await self._upstreams_of(call.model)))
+
+    async def _claim(self, key: RequestKey, hashes: list[bytes]) -> tuple[int, bool] | None:
+        """Return the index of a matching row, and whether this is the first use of an earlier attempt's."""
+        journal, has_waited = self._journal, False
+        while (index := self._recent.get(key.raw + key.caller)) is None:
+            prefixes = [one + key.caller for one in hashes] + (hashes if has_waited else [])
+            if (prefix := next(filter(journal.has, prefixes), None)) is not None:
+                index = journal.claim(prefix)
+                assert index is not None
+                if prefix in hashes:
+                    self._claim_s = 0.0
+                self.remember(key, index)
+                return index, index < journal.first_new_index
+            if has_waited or not any(map(journal.has, hashes)):
+                return None
+            # Another caller got this response. It will claim it shortly, unless the script has been restructured.
+            await asyncio.sleep(self._claim_s)
+            has_waited = True
+        return index, False
+
+    async def _changed_model(self, model: str, source: Source) -> str:
+        """Return how a model has changed since a response. While it is unavailable, it counts as unchanged."""
+        if not source.upstreams:
+            return ""
+        if model not in self._upstreams:
+            self._upstreams[model] = await self._upstreams_of(model)
+        if not (current := self._upstreams[model]) or current.issuperset(source.upstreams):
+            return ""
+        return f"{' or '.join(source.upstreams)} answered it, and {model} is now {' or '.join(sorted(current))}"
+
+    async def explain(self) -> None:
+        """Put the first new request's difference into the report."""
+        if (miss := self._first_miss) is None:
+            return
+        lines = self._lines(self._codec.hide(miss.call.body.decode(errors="replace")), miss.values, miss.server)
+        with suppress(MeshError):
+            if miss.rejected is not None:
+                text = f"the first new request matches row {miss.rejected[0]}, but {miss.rejected[1]}"
+            elif (row := await self._nearest(lines)) is not None:
+                diff = await asyncio.to_thread(difference.unified_diff, self._lines_of(row), lines)
+                heading = f"the first new request (+) differs from the nearest unused one, row {row.index} (-)"
+                text = "\n".join(
+                    [heading, *(diff or ["in its URL, or in a time, id or folder that it did not make up"])]
+                )
+            else:
+                return
+            self._report.difference = readable(text)
+
+    async def _nearest(self, lines: list[str]) -> Finished | None:
+        def nearest(rows: list[Finished]) -> list[Finished]:
+            return [max(rows, key=lambda row: difference.similarity(lines, self._lines_of(row)))]
+
+        indexes, found = self._journal.unused(MAX_COMPARED), list[Finished]()
+        for first in range(0, len(indexes), COMPARED_AT_ONCE):
+            rows = await asyncio.gather(*map(self._journal.read, indexes[first : first + COMPARED_AT_ONCE]))
+            found = await asyncio.to_thread(nearest, [*found, *rows])
+        return found[0] if found else None
+
+    def _lines_of(self, row: Finished) -> list[str]:
+        recording = self._codec.decode(row)
+        return self._lines(self._codec.request_of(row), recording.values, recording.source.server)
+
+    def _lines(self, request: str, values: Sequence[OwnValue], server: str) -> list[str]:
+        lines = difference.lines_of(request, () if self._is_exact else values)
+        return [f"server: {self._codec.hide(server)}", *lines] if server else lines
