@@ -1,0 +1,2 @@
+python3 -c "pass"
+python3 ask.py

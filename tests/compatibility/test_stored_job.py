@@ -1,0 +1,16 @@
+"""The responses that a release recorded still replay, to the same callers."""
+
+import shutil
+
+import pytest
+
+from tests.compatibility.write_job import PROJECT, run_job
+
+
+@pytest.mark.parametrize("release", ["7b1e5c0"])
+async def test_a_stored_job_replays_whole(release, tmp_path, monkeypatch):
+    store = shutil.copy(PROJECT.with_name(f"{release}.db"), tmp_path)
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{store}")
+    result, output = await run_job(reuse="stored")
+    assert (result.replay.replayed, result.replay.requested) == (5, 0)
+    assert output.startswith(PROJECT.with_name(f"{release}.txt").read_text())

@@ -1,0 +1,105 @@
+"""Which recorded response a request gets, and what the report says when it gets none."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from meshnode.jobs.replay import attempt_gateway
+from meshnode.jobs.replay.own_values import OwnValues
+from meshnode.jobs.replay.request_keys import RequestKey
+from meshnode.jobs.replay.rows import RowCodec, Source
+from meshnode.models.request_types import Answer, Call
+from tests.meshnode.jobs.replay.conftest import Job, chat, sample
+from tests.meshnode.models.stub import completion
+from tests.support.waiting import until
+
+
+async def test_a_label_never_causes_a_miss(job: Job, monkeypatch) -> None:
+    monkeypatch.setattr(attempt_gateway, "CLAIM_S", 0.01)
+    found = []
+    for callers in (("cache None 0", ":/1", "cache 1 0"), (":/7", "cache None 3", "")):
+        async with job.attempt() as gateway:
+            found.append({(await chat(gateway, caller=caller)).text for caller in callers})
+    assert found[0] == found[1]
+    assert len(job.server.asked) == 3
+
+
+async def test_requests_that_differ_in_a_masked_or_ignored_part_never_share_a_response(job: Job) -> None:
+    found = []
+    for _ in range(2):
+        async with job.attempt() as gateway:
+            timed = [await chat(gateway, datetime.now(UTC).isoformat(), "cache None 0") for _ in range(2)]
+            named = [await chat(gateway, caller="cache None 0", user=user) for user in "ab"]
+        found.append([one.text for one in timed + named])
+    assert found[0] == found[1]
+    assert (len(set(found[0])), gateway.report.replayed, gateway.report.masked) == (4, 4, 2)
+
+
+async def test_a_time_that_has_become_data_still_matches_exactly(job: Job) -> None:
+    async with job.attempt() as gateway:
+        await chat(gateway, then := datetime.now(UTC).isoformat())
+    async with job.attempt() as gateway:
+        gateway._journal.notes.own_values._began_at += 60
+        await chat(gateway, then)
+    assert (gateway.report.replayed, gateway.report.masked) == (1, 0)
+
+
+async def test_a_response_without_an_answer_is_requested_again(job: Job) -> None:
+    job.server.answer_by(completion(""), sample)
+    texts = []
+    for _ in range(3):
+        async with job.attempt() as gateway:
+            texts.append((await chat(gateway)).json()["choices"][0]["message"]["content"])
+        assert not gateway.report.has_diverged
+    assert "" == texts[0] != texts[1] == texts[2]
+
+
+@pytest.mark.parametrize("model", ["main", "group"])
+async def test_a_response_belongs_to_its_upstream_model(job: Job, nodes, model: str) -> None:
+    def is_offered() -> bool:
+        return {"main", "group"} <= {offer.model for _, offer in job.node.models.offers()}
+
+    reports = []
+    for name, upstream in zip("bcd", ("tiny", "huge", "tiny"), strict=True):
+        models = {"main": {"base": job.server.base, "model": upstream}, "group": {"any_of": ["main"]}}
+        await nodes.start(name, role="client", models=models)
+        await until(is_offered)
+        async with job.attempt() as gateway:
+            await chat(gateway, model=model)
+        reports.append(gateway.report)
+        await nodes.running.pop(name).stop()
+        await until(lambda: not is_offered())
+    assert [one.json["model"] for one in job.server.asked] == ["tiny", "huge"]
+    assert f"tiny answered it, and {model} is now huge" in reports[1].difference
+
+
+async def test_the_report_shows_the_first_new_request_against_the_nearest_unused_one(job: Job) -> None:
+    filler = "Some context. " * 100
+    for ending in ("Be brief.", "Be kind, password-1."):
+        async with job.attempt(PASSWORD="password-1") as gateway:
+            await chat(gateway, "unchanged")
+            if ending == "Be brief.":
+                await chat(gateway, "something else")
+            await chat(gateway, f"At {datetime.now(UTC).isoformat()}\n{filler}{ending}")
+    heading, *lines = gateway.report.difference.split("\n")
+    [removed], [added] = ([line for line in lines if line.startswith(sign)] for sign in "-+")
+    assert "row 2" in heading
+    assert (removed[-9:], added.rpartition(". ")[2]) == ("Be brief.", "Be kind, <secret PASSWORD>.")
+    assert len(added) < 200
+
+
+@pytest.mark.parametrize(
+    ("content_type", "body"),
+    [
+        ("application/x-ndjson", b'{"response": "a"}\n{"done": true}\n'),
+        ("application/vnd.amazon.eventstream", b"\0\xff"),
+    ],
+)
+def test_rows_keep_other_content_types_and_the_server(content_type: str, body: bytes) -> None:
+    codec, call = RowCodec({}, "a"), Call("", "chat", b"{}")
+    key, other = (RequestKey.of(call, b"", server, OwnValues({})) for server in ("http://one", "http://other"))
+    response = Answer(200, body, headers={"content-type": content_type})
+    recording = codec.decode(codec.encode(call, key, Source("http://one"), response, None, 0))
+    replayed = recording.answer(recording.response.body)
+    assert (replayed.body, replayed.headers["content-type"]) == (body, content_type)
+    assert key.exact != other.exact
