@@ -20,7 +20,7 @@ from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.listener import Client, Listener
 from meshnode.jobs.replay.matcher import Matcher
 from meshnode.jobs.replay.request_keys import RequestKey
-from meshnode.jobs.replay.rows import RowCodec, Source
+from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.sender import Sender
 from meshnode.mesh import Mesh
 from meshnode.models.refused_runs import budget_error_on_hosts
@@ -119,11 +119,9 @@ class AttemptGateway:
     async def _respond(self, call: Call, client: Client) -> Answer:
         """Return the recorded response to a request, or else a new one."""
         call = with_changes(call, origin=replace(self._origin, trace=call.origin.trace))
-        notes = self._journal.notes
-        notes.update()
-        key = RequestKey.of(call, client.headers.get(CALLER_HEADER, b""), client.server, notes.own_values)
+        key = RequestKey(call, client.headers.get(CALLER_HEADER, b""), client.server, self._journal.notes.mask)
         try:
-            recorded = await self._matcher.find(call, key, client.server)
+            recorded = await self._matcher.find(key)
         except MeshError as error:
             self._interruption.report(StorageError(f"cannot read a recorded response: {error}"))
             await _hold()
@@ -136,7 +134,7 @@ class AttemptGateway:
             self._interruption.report(error)
         if self._interruption.is_stopping.is_set():
             await _hold()
-        flight = client.flight = self._join(key) or self._start(call, key, client.server)
+        flight = client.flight = self._join(key) or self._start(call, key)
         flight.clients += 1
         try:
             return await flight.response()
@@ -152,17 +150,17 @@ class AttemptGateway:
         same = (one for one in flights if key.is_cached and flights[one].caller == key.caller)
         return next(same, None) or next((one for one in flights if not one.clients), None)
 
-    def _start(self, call: Call, key: RequestKey, server: str) -> Flight:
+    def _start(self, call: Call, key: RequestKey) -> Flight:
         flight = Flight()
         self._joinable.setdefault(key.raw, {})[flight] = key
-        self._flights[flight] = asyncio.create_task(self._fly(call, key, server, flight))
+        self._flights[flight] = asyncio.create_task(self._fly(call, key, flight))
         return flight
 
     # The model's side.
 
-    async def _fly(self, call: Call, key: RequestKey, server: str, flight: Flight) -> None:
+    async def _fly(self, call: Call, key: RequestKey, flight: Flight) -> None:
         try:
-            await self._request_and_record(call, key, server, flight)
+            await self._request_and_record(call, key, flight)
         except Exception as error:
             log.error("a job's model request failed", run=self._origin.run, exc_info=error)
             flight.finish(MeshError(f"{type(error).__name__} while handling the request; see the node's log"))
@@ -172,7 +170,7 @@ class AttemptGateway:
             if not self._joinable[key.raw]:
                 del self._joinable[key.raw]
 
-    async def _request_and_record(self, call: Call, key: RequestKey, server: str, flight: Flight) -> None:
+    async def _request_and_record(self, call: Call, key: RequestKey, flight: Flight) -> None:
         """Finish the flight, unless the script is to be stopped without a response."""
         began_s = time.monotonic()
         if (result := await self._sender.send_until_final(call, flight)) is None:
@@ -180,9 +178,9 @@ class AttemptGateway:
         outcome, error = result
         response = outcome if error is None and isinstance(outcome, Answer) else None
         seconds = time.monotonic() - began_s
-        source = Source(server) if server or response is None else await self._matcher.source_of(call, response)
+        upstreams = [] if key.server or response is None else await self._matcher.upstreams_behind(call, response)
         try:
-            index = await self._journal.append(self._codec.encode(call, key, source, response, error, seconds))
+            index = await self._journal.append(self._codec.encode(key, upstreams, response, error, seconds))
         except MeshError as problem:
             self._interruption.report(StorageError(f"cannot record a response: {problem}"))
             return

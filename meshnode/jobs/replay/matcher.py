@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 from channels.text import readable
 from meshnode.errors import MeshError
@@ -13,23 +12,14 @@ from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.replay import difference
 from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.own_values import OwnValue
-from meshnode.jobs.replay.request_keys import RequestKey, legacy_hashes
-from meshnode.jobs.replay.rows import RowCodec, Source
-from meshnode.models.request_types import UNMETERED, Answer, Call
+from meshnode.jobs.replay.request_keys import RequestKey
+from meshnode.jobs.replay.rows import RowCodec
+from meshnode.models.request_types import Answer, Call
 from meshnode.storage.runs import Finished
 
 MAX_RECENT = 4096
 MAX_COMPARED = 512  # unused rows among which the nearest is sought
 COMPARED_AT_ONCE = 32
-
-
-class _Miss(NamedTuple):
-    """A request without a recorded response. rejected: the index of a row that matched, and why it was not used."""
-
-    call: Call
-    values: Sequence[OwnValue]
-    server: str
-    rejected: tuple[int, str] | None
 
 
 class Matcher:
@@ -58,41 +48,36 @@ class Matcher:
         self._claim_s = claim_s
         self._upstreams: dict[str, set[str]] = {}  # by model, as of its first replayed request
         self._recent: dict[bytes, int] = {}  # row indexes, until the client's cache surely has their responses
-        self._first_miss: _Miss | None = None
+        self._first_miss: tuple[RequestKey, str] | None = None  # and why a matching row was rejected
 
-    async def find(self, call: Call, key: RequestKey, server: str) -> Answer | None:
+    async def find(self, key: RequestKey) -> Answer | None:
         """Return a recorded response, with this attempt's own values. Raises MeshError if a row cannot be read."""
-        journal, report, rejected = self._journal, self._report, None
-        hashes = [key.exact, *(legacy_hashes(call) if journal.has_legacy_rows and not server else ())]
-        if key.values and not self._is_exact:
-            hashes.append(key.masked)
-        while (claimed := await self._claim(key, hashes)) is not None:
+        journal, report, rejection = self._journal, self._report, ""
+        while (claimed := await self._claim(key)) is not None:
             index, is_counted = claimed
             row = await journal.read(index)
             recording = self._codec.decode(row)
             is_masked = bool(recording.values) and not row.digest.startswith(key.exact)
             body: bytes | None = recording.response.body
-            if call.form not in UNMETERED and not recording.response.is_usable():
+            if is_masked:
+                body = recording.response.with_values(recording.values, key.values, key.call.body)
+            if not recording.is_usable:
                 report.recorded -= is_counted
             elif index < journal.first_new_index and (
-                change := await self._changed_model(call.model, recording.source)
+                change := await self._change(key.call.model, recording.upstreams)
             ):
-                rejected = rejected or (index, change)
-            elif (
-                is_masked and (body := recording.response.with_values(recording.values, key.values, call.body)) is None
-            ):
-                rejected = rejected or (index, "its response depends on the earlier time, id or folder")
+                rejection = f"row {index}, but {change}"
+            elif body is None:
+                rejection = f"row {index}, but its response depends on the earlier time, id or folder"
             else:
                 if is_counted:
-                    report.replayed, report.masked, self.new_in_a_row = (
-                        report.replayed + 1,
-                        report.masked + is_masked,
-                        0,
-                    )
-                return recording.answer(body or b"")
+                    report.replayed += 1
+                    report.masked += is_masked
+                    self.new_in_a_row = 0
+                return recording.answer(body)
             self._recent.pop(key.raw + key.caller, None)
         if self._first_miss is None and report.replayed < report.recorded:
-            self._first_miss = _Miss(call, key.values, server, rejected)
+            self._first_miss = key, rejection
         return None
 
     def remember(self, key: RequestKey, index: int) -> None:
@@ -102,57 +87,58 @@ class Matcher:
             if len(self._recent) > MAX_RECENT:
                 del self._recent[next(iter(self._recent))]
 
-    async def source_of(self, call: Call, response: Answer) -> Source:
-        """Return the origin of a new response from a model of the mesh. A group's endpoint names its member."""
+    async def upstreams_behind(self, call: Call, response: Answer) -> list[str]:
+        """Return the upstream models that may have given a new response. A group's endpoint names its member."""
         member = response.endpoint.partition("/")[2] or call.model
-        return Source("", sorted(await self._upstreams_of(member) or await self._upstreams_of(call.model)))
+        return sorted(await self._upstreams_of(member) or await self._upstreams_of(call.model))
 
-    async def _claim(self, key: RequestKey, hashes: list[bytes]) -> tuple[int, bool] | None:
+    def _hashes(self, key: RequestKey) -> Iterator[bytes]:
+        yield key.exact
+        if self._journal.has_legacy_rows:
+            yield from key.legacy
+        if key.values and not self._is_exact:
+            yield key.masked
+
+    async def _claim(self, key: RequestKey) -> tuple[int, bool] | None:
         """Return the index of a matching row, and whether this is the first use of an earlier attempt's."""
-        journal, has_waited = self._journal, False
-        while (index := self._recent.get(key.raw + key.caller)) is None:
-            prefixes = [one + key.caller for one in hashes] + (hashes if has_waited else [])
-            if (prefix := next(filter(journal.has, prefixes), None)) is not None:
-                index = journal.claim(prefix)
-                assert index is not None
-                if prefix in hashes:
-                    self._claim_s = 0.0
-                self.remember(key, index)
-                return index, index < journal.first_new_index
-            if has_waited or not any(map(journal.has, hashes)):
-                return None
+        journal = self._journal
+        for caller in (key.caller, b""):
+            if key.is_cached and (index := self._recent.get(key.raw + key.caller)) is not None:
+                return index, False
+            for request in self._hashes(key):
+                if (index := journal.claim(request + caller)) is not None:
+                    self._claim_s = self._claim_s if caller else 0.0
+                    self.remember(key, index)
+                    return index, index < journal.first_new_index
+            if not any(map(journal.has, self._hashes(key))):
+                break
             # Another caller got this response. It will claim it shortly, unless the script has been restructured.
             await asyncio.sleep(self._claim_s)
-            has_waited = True
-        return index, False
+        return None
 
-    async def _changed_model(self, model: str, source: Source) -> str:
+    async def _change(self, model: str, upstreams: Sequence[str]) -> str:
         """Return how a model has changed since a response. While it is unavailable, it counts as unchanged."""
-        if not source.upstreams:
-            return ""
-        if model not in self._upstreams:
+        if upstreams and model not in self._upstreams:
             self._upstreams[model] = await self._upstreams_of(model)
-        if not (current := self._upstreams[model]) or current.issuperset(source.upstreams):
+        if not (current := self._upstreams.get(model)) or current.issuperset(upstreams):
             return ""
-        return f"{' or '.join(source.upstreams)} answered it, and {model} is now {' or '.join(sorted(current))}"
+        return f"{' or '.join(upstreams)} answered it, and {model} is now {' or '.join(sorted(current))}"
 
     async def explain(self) -> None:
         """Put the first new request's difference into the report."""
-        if (miss := self._first_miss) is None:
+        if self._first_miss is None:
             return
-        lines = self._lines(self._codec.hide(miss.call.body.decode(errors="replace")), miss.values, miss.server)
+        key, rejection = self._first_miss
+        if rejection:
+            self._report.difference = readable(f"the first new request matches {rejection}")
+            return
+        lines = self._lines(self._codec.hide(key.call.body.decode(errors="replace")), key.values, key.server)
         with suppress(MeshError):
-            if miss.rejected is not None:
-                text = f"the first new request matches row {miss.rejected[0]}, but {miss.rejected[1]}"
-            elif (row := await self._nearest(lines)) is not None:
+            if (row := await self._nearest(lines)) is not None:
                 diff = await asyncio.to_thread(difference.unified_diff, self._lines_of(row), lines)
                 heading = f"the first new request (+) differs from the nearest unused one, row {row.index} (-)"
-                text = "\n".join(
-                    [heading, *(diff or ["in its URL, or in a time, id or folder that it did not make up"])]
-                )
-            else:
-                return
-            self._report.difference = readable(text)
+                unseen = "only in its API, or in the form of a time, id or folder"
+                self._report.difference = readable("\n".join([heading, *(diff or [unseen])]))
 
     async def _nearest(self, lines: list[str]) -> Finished | None:
         def nearest(rows: list[Finished]) -> list[Finished]:
@@ -166,7 +152,7 @@ class Matcher:
 
     def _lines_of(self, row: Finished) -> list[str]:
         recording = self._codec.decode(row)
-        return self._lines(self._codec.request_of(row), recording.values, recording.source.server)
+        return self._lines(self._codec.request_of(row), recording.values, recording.server)
 
     def _lines(self, request: str, values: Sequence[OwnValue], server: str) -> list[str]:
         lines = difference.lines_of(request, () if self._is_exact else values)

@@ -27,7 +27,7 @@ from meshnode.detached.chunks import read_part
 from meshnode.errors import StorageError
 from meshnode.jobs.attempt import Attempt
 from meshnode.jobs.parts import CHOICE_PAGES, LOG_PAGES
-from meshnode.jobs.replay.own_values import OwnValues
+from meshnode.jobs.replay.own_values import OwnValue, OwnValues
 from meshnode.jobs.startup._meshnode_notes import FOLDER
 from meshnode.storage.copies import Part
 
@@ -73,7 +73,12 @@ class Notes:
             os.close(self._file)
             self._file = None
 
-    def update(self) -> None:
+    def mask(self, body: bytes) -> tuple[bytes, list[OwnValue]]:
+        """Mask the values that the attempt has made up so far; see `OwnValues.mask`."""
+        self._update()
+        return self.own_values.mask(body)
+
+    def _update(self) -> None:
         """Read the new notes. A hook writes a value before the script can send it."""
         if self._file is None or (size := os.fstat(self._file).st_size) <= self._offset:
             return
@@ -94,7 +99,7 @@ class Notes:
 
     def take_parts(self) -> list[Part]:
         """Return the pages of choices that have changed since the last call."""
-        self.update()
+        self._update()
         changed, self._changed = self._changed, {}
         return list(changed.values())
 

@@ -76,7 +76,7 @@ class RecordedResponse:
                 is_edited, text = True, pattern.sub("\0", text)
             if not _is_bookkeeping(path.rpartition("/")[2]) and any(map(text.lower().__contains__, remnants)):
                 return None
-        body, done, pieces = self.body, 0, []
+        body, done, pieces = self.body, 0, list[bytes]()
         for (start, end), payload in payloads.items() if is_edited else ():
             pieces += body[done:start], json.dumps(payload, separators=(",", ":")).encode()
             done = end

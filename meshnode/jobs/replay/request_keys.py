@@ -6,16 +6,19 @@ A row's digest is `exact + caller + masked`. Rows of release 7b1e5c0 have a hash
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable
+from functools import cached_property
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import TypeAlias
 
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.jobs.replay.own_values import OwnValue, OwnValues
+from meshnode.jobs.replay.own_values import OwnValue
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Call
+
+Mask: TypeAlias = Callable[[bytes], tuple[bytes, list[OwnValue]]]
 
 CACHED = b"cache "  # starts the caller of a request whose response the client will cache
 HASH_BYTES = 24
@@ -31,30 +34,46 @@ _HINT = rb'(?:"cache_control":\{"type":"ephemeral"|"prompt_cache_breakpoint":\{"
 _CACHE_HINTS = re.compile(rb',%b|%b,|,\{"cachePoint":\{"type":"default"(?:,"ttl":"\w+")?\}\}' % (_HINT, _HINT))
 
 
-class RequestKey(NamedTuple):
+class RequestKey:
     """Hashes of a request and of the part of the script that sent it; see `meshnode/jobs/startup`.
 
-    raw: of the body as sent. Only requests that agree in it share a response within an attempt. exact: of the fields
-    that can change the answer. masked: of those without the attempt's own `values`. is_cached: the client caches the
-    response, so it expects all requests with this key to get the same one.
+    exact: of the fields that can change the answer. is_cached: the client caches the response, so it expects all such
+    requests of this caller to get the same one. The other hashes are computed on demand, since an exact hit needs none.
     """
 
-    raw: bytes
-    exact: bytes
-    masked: bytes
-    caller: bytes
-    is_cached: bool
-    values: Sequence[OwnValue]
+    def __init__(self, call: Call, caller: bytes, server: str, mask: Mask) -> None:
+        """caller: its `x-meshnode-caller` header, or b"". server: see `Client`. mask: see `OwnValues.mask`."""
+        self.call, self.server, self._mask = call, server, mask
+        self._target, self._body = f"{call.form} {call.model!r} {server!r} ", essential_body(call.body)
+        self.exact = _hash(self._target, self._body)
+        self.caller = blake2b(caller, digest_size=8).digest()
+        self.is_cached = caller.startswith(CACHED)
 
-    @classmethod
-    def of(cls, call: Call, caller: bytes, server: str, own_values: OwnValues) -> RequestKey:
-        """Return the key of a request. caller: its `x-meshnode-caller` header, or b"". server: see `Client`."""
-        target, body = f"{call.form} {call.model!r} {server!r} ", essential_body(call.body)
-        exact, (masked, values) = _hash(target, body), own_values.mask(body)
-        label, is_cached = blake2b(caller, digest_size=8).digest(), caller.startswith(CACHED)
-        return cls(
-            _hash(target, call.body), exact, _hash(target, masked) if values else exact, label, is_cached, values
-        )
+    @cached_property
+    def raw(self) -> bytes:
+        """The hash of the body as sent. Within an attempt, only requests that agree in it may share a response."""
+        return _hash(self._target, self.call.body)
+
+    @cached_property
+    def _masking(self) -> tuple[bytes, list[OwnValue]]:
+        body, values = self._mask(self._body)
+        return _hash(self._target, body) if values else self.exact, values
+
+    @property
+    def masked(self) -> bytes:
+        """The hash without the attempt's own values."""
+        return self._masking[0]
+
+    @property
+    def values(self) -> list[OwnValue]:
+        """The attempt's own values in the request."""
+        return self._masking[1]
+
+    @cached_property
+    def legacy(self) -> list[bytes]:
+        """The hashes under which release 7b1e5c0 may have recorded the request."""
+        call, flags = self.call, () if self.server else (False, True)
+        return [_hash(f"{call.form} {is_cached} {call.model!r} ", call.body) for is_cached in flags]
 
     @property
     def digest(self) -> bytes:
@@ -68,11 +87,6 @@ def lookups_of(digest: bytes) -> set[bytes]:
     return {first, masked + first[HASH_BYTES:]} if masked else {first}
 
 
-def legacy_hashes(call: Call) -> list[bytes]:
-    """Return the hashes under which release 7b1e5c0 may have recorded a request."""
-    return [_hash(f"{call.form} {is_cached} {call.model!r} ", call.body) for is_cached in (False, True)]
-
-
 def essential_body(body: bytes) -> bytes:
     """Return a request without the fields that cannot change its answer, and with uniform spacing and escapes."""
     try:
@@ -82,7 +96,7 @@ def essential_body(body: bytes) -> bytes:
         body = encode(request)
     except UNDECODABLE:
         return body
-    return _CACHE_HINTS.sub(b"", body) if b'"cache' in body or b'"prompt_cache_' in body else body
+    return _CACHE_HINTS.sub(b"", body) if b"cache" in body else body
 
 
 def _hash(target: str, body: bytes) -> bytes:

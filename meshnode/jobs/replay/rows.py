@@ -2,7 +2,7 @@
 
     example      the request's JSON
     prediction   {"output": the generated text, "body", "events" or "base64": the response as it was sent}, and where
-                 they apply, "content_type", "masked" (the request's own values), "server" and "upstreams"
+                 they apply, "content_type", "masked" (the request's own values), "server", "upstreams" and "unusable"
     digest       a `RequestKey`
 
 Secrets are replaced by their names, and put back for replay.
@@ -29,8 +29,8 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.stored_row import packed_values, to_finished
 from meshnode.jobs.replay.own_values import OwnValue
 from meshnode.jobs.replay.recorded_response import RecordedResponse
-from meshnode.jobs.replay.request_keys import RequestKey
-from meshnode.models.request_types import Answer, Call, Usage
+from meshnode.jobs.replay.request_keys import LEGACY_DIGEST_BYTES, RequestKey
+from meshnode.models.request_types import UNMETERED, Answer, Call, Usage
 from meshnode.programs.tasks.result import TaskError
 from meshnode.storage.runs import Finished
 from meshnode.usage import Use
@@ -43,21 +43,19 @@ _TEXT_FIELDS = (
 )  # fmt: skip
 
 
-class Source(NamedTuple):
-    """The origin of a response. server: see `Client`. upstreams: the models that may have given it, if known."""
-
-    server: str = ""
-    upstreams: Sequence[str] = ()
-
-
 class Recording(NamedTuple):
-    """A successful row. values: those that its request masked. content_type: empty for JSON and server-sent events."""
+    """A successful row. values: those that its request masked. content_type: empty for JSON and server-sent events.
+
+    server: see `Client`. upstreams: the models that may have given the response, if known.
+    """
 
     response: RecordedResponse
     content_type: str
     is_stream: bool
     values: list[OwnValue]
-    source: Source
+    server: str
+    upstreams: Sequence[str]
+    is_usable: bool
 
     def answer(self, body: bytes) -> Answer:
         """Return the response for a client, with this body."""
@@ -79,19 +77,21 @@ class RowCodec:
 
     def encode(
         self,
-        call: Call,
         key: RequestKey,
-        source: Source,
+        upstreams: list[str],
         response: Answer | None,
         error: MeshError | None,
         seconds: float,
     ) -> Finished:
         """Return a row with index 0. response: read to its end; None if the request failed."""
+        call = key.call
         prediction, failure, use = None, None, Use(readable(call.model))
         if response is not None:
             values = [[self.hide(kind), self.hide(text)] for kind, text in key.values]
-            extras = {"masked": values, "server": self.hide(source.server), "upstreams": list(source.upstreams)}
+            extras = {"masked": values, "server": self.hide(key.server), "upstreams": upstreams}
             prediction = self._prediction(call, response) | {name: value for name, value in extras.items() if value}
+            if call.form not in UNMETERED and not self._response(prediction).is_usable():
+                prediction["unusable"] = True
             usage = response.usage or Usage()
             use.answered, use.prompt_tokens, use.completion_tokens = 1, usage.prompt, usage.completion
             use.priced, use.money = int(usage.money is not None), usage.money or 0
@@ -119,15 +119,18 @@ class RowCodec:
     def decode(self, row: Finished) -> Recording:
         """Return the response in a successful row."""
         prediction = unpack(packed_values(row)[1] or b"")
-        content_type, is_stream = prediction.get("content_type", ""), "events" in prediction
+        response, field = self._response(prediction), prediction.get
+        values = [OwnValue(kind, self._reveal(text)) for kind, text in field("masked", ())]
+        is_usable = response.is_usable() if len(row.digest) == LEGACY_DIGEST_BYTES else "unusable" not in prediction
+        origin = field("server", ""), field("upstreams", ())
+        return Recording(response, field("content_type", ""), "events" in prediction, values, *origin, is_usable)
+
+    def _response(self, prediction: Mapping[str, Any]) -> RecordedResponse:
         if "base64" in prediction:
-            response = RecordedResponse(b64decode(prediction["base64"]), "binary")
-        else:
-            body = self._reveal(prediction["events" if is_stream else "body"]).encode(errors="surrogateescape")
-            response = RecordedResponse(body, "events" if is_stream and not content_type else "body")
-        values = [OwnValue(kind, self._reveal(text)) for kind, text in prediction.get("masked", ())]
-        source = Source(prediction.get("server", ""), prediction.get("upstreams", ()))
-        return Recording(response, content_type, is_stream, values, source)
+            return RecordedResponse(b64decode(prediction["base64"]), "binary")
+        field = "events" if "events" in prediction else "body"
+        body = self._reveal(prediction[field]).encode(errors="surrogateescape")
+        return RecordedResponse(body, "events" if field == "events" and "content_type" not in prediction else "body")
 
     def request_of(self, row: Finished) -> str:
         """Return a row's request as JSON, without secrets."""

@@ -72,7 +72,7 @@ def _strftime(strftime: Callable[..., str], layout: str, *moment: Any) -> str:
     return text
 
 
-def _zone_of(moment: tuple[int, ...] | None, fields: int) -> str:
+def _zone_of(moment: Any, fields: int) -> str:
     """Return "here" if this process ran at a moment, else the offset of a time zone in which it is now, if any."""
     now = time.time()
     if moment is None or any(

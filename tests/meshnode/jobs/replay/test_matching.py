@@ -7,7 +7,7 @@ import pytest
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.replay.own_values import OwnValues
 from meshnode.jobs.replay.request_keys import RequestKey
-from meshnode.jobs.replay.rows import RowCodec, Source
+from meshnode.jobs.replay.rows import RowCodec
 from meshnode.models.request_types import Answer, Call
 from tests.meshnode.jobs.replay.conftest import Job, chat, sample
 from tests.meshnode.models.stub import completion
@@ -97,9 +97,9 @@ async def test_the_report_shows_the_first_new_request_against_the_nearest_unused
 )
 def test_rows_keep_other_content_types_and_the_server(content_type: str, body: bytes) -> None:
     codec, call = RowCodec({}, "a"), Call("", "chat", b"{}")
-    key, other = (RequestKey.of(call, b"", server, OwnValues({})) for server in ("http://one", "http://other"))
+    key, other = (RequestKey(call, b"", server, OwnValues({}).mask) for server in ("http://one", "http://other"))
     response = Answer(200, body, headers={"content-type": content_type})
-    recording = codec.decode(codec.encode(call, key, Source("http://one"), response, None, 0))
+    recording = codec.decode(codec.encode(key, [], response, None, 0))
     replayed = recording.answer(recording.response.body)
     assert (replayed.body, replayed.headers["content-type"]) == (body, content_type)
     assert key.exact != other.exact
