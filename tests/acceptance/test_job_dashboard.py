@@ -11,6 +11,7 @@ import pytest
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
+from tests.meshnode.jobs.test_replay_of_scripts import ASK
 from tests.support.commands import ROOT
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -90,6 +91,7 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     page.set_viewport_size({"width": 375, "height": 800})
     assert page.evaluate("document.documentElement.scrollWidth") == 375
     assert not page.locator("main img, dialog img").count()
+    expect(page.locator("#difference")).to_be_hidden()
     page.goto(f"http://{viewer.http}/")
     expect(page.locator("#recent-rows tr")).to_contain_text(re.compile(rf"job.py.*tuning.*done{best}\$0\.\d"))
     assert not complaints
@@ -109,3 +111,28 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
         refused = run(command, check=False)
         [line] = refused.stderr.splitlines()
         assert (refused.returncode != 0, "job" in line) == (True, True)
+
+
+def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, complaints, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    (project := tmp_path / "project").mkdir()
+    (project / "job.py").write_text(
+        ASK.replace("small", "gpt-4o-mini") + "import sys, time\nask(f'At {time.time()}')\nask(f'Say {sys.argv[1]}')"
+    )
+    save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
+    cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
+    flags = ("--mesh-key", str(key), "--accept-apps", str(tmp_path / "apps"), "--provider", "openai")
+    host = cluster.start("host", app=None, arguments=flags)
+    for name, options in (("first", ()), (MARKUP, ("--reuse", "first"))):
+        cluster.meshnode("submit", "--node", "host", "--name", "first", *options, str(project / "job.py"), name)
+        waited = cluster.meshnode("runs", "wait", "first", "--node", "host")
+    assert re.search(r"masked +1 of", waited.stdout)
+    assert f"-messages[0].content: Say first\n+messages[0].content: Say {MARKUP}" in waited.stderr
+
+    page.goto(f"http://{host.http}/runs")
+    page.locator("#run-rows").get_by_role("link", name="onerror").click()
+    expect(page.locator("#difference-text")).to_contain_text(f"+messages[0].content: Say {MARKUP}")
+    expect(page.locator("#about-figures")).to_contain_text("with another time, id or folder1")
+    assert not page.locator("main img").count()
+    assert not complaints

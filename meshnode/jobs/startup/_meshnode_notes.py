@@ -58,7 +58,8 @@ def _code(make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 def _urandom(urandom: Callable[[int], bytes], size: int) -> bytes:
     made = urandom(size)
-    if size <= 16 and sys._getframe(2).f_globals.get("__name__") != "uuid":  # longer ones are keys, not ids
+    # Longer ones are keys, not ids.
+    if size <= 16 and sys._getframe(2).f_globals.get("__name__") not in ("uuid", "random", "secrets"):
         _note_code(made.hex())
     return made
 
@@ -105,4 +106,5 @@ def install() -> None:
     ):
         wrap(module, name, _code)
     wrap("os", "urandom", _urandom)
+    os.urandom.__module__ = "os"  # where pickle must find it
     wrap("time", "strftime", _strftime)

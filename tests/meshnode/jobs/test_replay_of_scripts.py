@@ -16,13 +16,14 @@ def ask(text):
     return json.load(response)["choices"][0]["message"]["content"]
 """
 MADE_UP = """
-import datetime, secrets, subprocess, sys, tempfile, time, uuid
+import datetime, pickle, secrets, subprocess, sys, tempfile, time, uuid
 
 far = datetime.datetime.now(datetime.timezone(datetime.timedelta(hours=-7)))
 of_child = subprocess.check_output([sys.executable, "-c", "import uuid; print(uuid.uuid4().hex[:10])"], text=True)
 values = [os.getcwd(), os.path.expanduser("~"), tempfile.mkdtemp(), uuid.uuid4(), of_child, secrets.token_hex(4)]
 values += [secrets.token_urlsafe(), os.urandom(8).hex(), time.time(), datetime.datetime.now()]
 values.append(f"{far:%A, %B %d um %I:%M:%S.%f %p ü}")
+pickle.dumps([os.urandom, time.strftime, uuid.uuid4])
 for value in values:
     assert ask(f"Repeat {value}!") == f"Repeat {value}!"
 """
