@@ -28,9 +28,9 @@ from meshnode.errors import StorageError
 from meshnode.jobs.attempt import Attempt
 from meshnode.jobs.parts import CHOICE_PAGES, LOG_PAGES
 from meshnode.jobs.replay.own_values import OwnValue, OwnValues
-from meshnode.jobs.startup._meshnode_notes import FOLDER
 from meshnode.storage.copies import Part
 
+NOTES_VARIABLE = "_MESHNODE_JOB_NOTES"
 PAGE_BYTES = 16 << 10
 MAX_READ_BYTES = 4 << 20  # of new notes; a script that floods the file loses the older ones
 
@@ -65,7 +65,7 @@ class Notes:
             self._file = await asyncio.to_thread(_create, folder, pages, has_legacy_rows)
         except OSError as error:
             raise StorageError(f"cannot write the job's files: {error.strerror}") from None
-        self.environment = {FOLDER: str(folder)}
+        self.environment = {NOTES_VARIABLE: str(folder)}
 
     def close(self) -> None:
         """Stop reading."""

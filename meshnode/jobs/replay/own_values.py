@@ -15,7 +15,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from meshnode.jobs.startup._meshnode_notes import CODE_LENGTHS
 from meshnode.models.json_bodies import encode
 
 V = TypeVar("V")
@@ -23,7 +22,7 @@ V = TypeVar("V")
 MAX_VALUES = 200_000  # codes, and formatted times; the oldest are forgotten
 MAX_SHAPES = 32
 MAX_WORD = 300  # longer words are encoded images or audio
-_HEAD = CODE_LENGTHS.start
+_HEAD = 8  # the characters by which a code is found; the hooks report no shorter one
 _WORD_BYTES = f"{string.ascii_letters}{string.digits}_-+/".encode()
 _WORDS = bytes(byte if byte in _WORD_BYTES else ord(" ") for byte in range(256))
 _DIGITS = bytes.maketrans(string.digits.encode(), b"0" * 10)

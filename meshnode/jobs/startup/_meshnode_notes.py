@@ -17,6 +17,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from _meshnode_hooks import wrap  # type: ignore[import-not-found] # top-level in a job
+
 FOLDER = "_MESHNODE_JOB_NOTES"  # the variable that names the folder
 CODE_LENGTHS = range(8, 129)  # shorter ones occur in data by chance
 MAX_CODES = 500_000  # per process, to bound the file
@@ -82,7 +84,7 @@ def _zone_of(moment: Any, fields: int) -> str:
         return "here"
     if abs(moment[0] - time.gmtime(now).tm_year) > 1:
         return ""
-    offset_s = round(time.mktime((*moment[:8], -1)) + time.localtime(now).tm_gmtoff - now)
+    offset_s = round(time.mktime(time.struct_time((*moment[:8], -1))) + time.localtime(now).tm_gmtoff - now)
     quarters, rest_s = divmod(offset_s + 2, 900)
     return f"{quarters / 4:+g}" if rest_s <= 2 and abs(quarters) <= 14 * 4 else ""
 
@@ -94,8 +96,6 @@ def _note_time(text: str, layout: str) -> None:
 
 def install() -> None:
     """Hook the sources of random codes and formatted times."""
-    from _meshnode_hooks import wrap  # type: ignore[import-not-found] # top-level in a job
-
     note("zone", time.localtime().tm_gmtoff)
     for module, name in (
         ("uuid", "uuid1"),
