@@ -123,7 +123,7 @@ class ModelGateway:
         client = client_of(scope)
         waits = set() if client is None else client.cancel_on_close
         waits.add(task)
-        writer = _ResponseWriter(send, _FORMS.get(scope["path"]), headers)
+        writer = ResponseWriter(send, _FORMS.get(scope["path"]), headers)
         try:
             await self._handle(scope, headers, receive, writer)
         except MeshError as error:
@@ -146,10 +146,10 @@ class ModelGateway:
 
     async def refuse(self, scope: Scope, send: Send, code: str, message: str) -> None:
         """Send an access control error in the client's API format."""
-        await _ResponseWriter(send, _FORMS.get(scope["path"]), dict(scope["headers"])).fail(Refused(code, message))
+        await ResponseWriter(send, _FORMS.get(scope["path"]), dict(scope["headers"])).fail(Refused(code, message))
 
     async def _handle(
-        self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: _ResponseWriter
+        self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: ResponseWriter
     ) -> None:
         holder = self.keys.authenticate(headers)
         if not self._is_open():
@@ -232,14 +232,14 @@ class ModelGateway:
         return {**values, "type": "model", "display_name": name, "created_at": created_at}
 
 
-class _ResponseWriter:
+class ResponseWriter:
     """Writes the response to one request in the client's API format."""
 
     def __init__(self, send: Send, form: Form | None, headers: Mapping[bytes, bytes]) -> None:
         self.form = form
         self._send = send
         self._vendor: Vendor = "anthropic" if form in ANTHROPIC_FORMS or b"anthropic-version" in headers else "openai"
-        self._has_begun = False
+        self.has_begun = False
 
     async def relay(self, answer: Answer, call: Call, client: HttpServerProtocol | None) -> None:
         """Relay the upstream response."""
@@ -264,10 +264,24 @@ class _ResponseWriter:
             else:
                 await self.send_json(answer.status, answer.body, headers)
             return
+        await self._stream(answer, [_EVENTS, _UNBUFFERED, *_PLAIN, *headers], client)
+
+    async def pass_on(self, answer: Answer, client: HttpServerProtocol | None) -> None:
+        """Relay a response as it is, with all its headers."""
+        given = {"content-type": (_JSON if answer.body is not None else _EVENTS)[1].decode(), **answer.headers}
+        headers = [(name.encode(), value.encode("latin-1", "replace")) for name, value in given.items()]
+        if answer.body is not None:
+            await self._send_body(answer.status, answer.body, headers)
+        else:
+            await self._stream(answer, headers, client)
+
+    async def _stream(
+        self, answer: Answer, headers: list[tuple[bytes, bytes]], client: HttpServerProtocol | None
+    ) -> None:
         assert client is not None, "streams need the node's own HTTP server"
         chunks = answer.chunks
         try:
-            await self._begin(answer.status, [_EVENTS, _UNBUFFERED, *_PLAIN, *headers])
+            await self._begin(answer.status, headers)
             await chunks.pipe(client.write_chunk, client.drain)
         except MeshError:
             if not reports_error(chunks.last_chunk):  # otherwise the client already has the server's own error event
@@ -282,7 +296,7 @@ class _ResponseWriter:
 
     async def fail(self, error: MeshError, verdict: Verdict | None = None) -> None:
         """Send an error response, or a final error event if streaming has started."""
-        if self._has_begun:
+        if self.has_begun:
             await self._send({"type": "http.response.body", "body": error_event(error, self.form or "chat")})
             return
         status = status_of(error)
@@ -302,7 +316,7 @@ class _ResponseWriter:
         await self._send({"type": "http.response.body", "body": body})
 
     def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> Awaitable[None]:
-        self._has_begun = True
+        self.has_begun = True
         return self._send({"type": "http.response.start", "status": status, "headers": headers})
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -61,7 +62,8 @@ def server_of(lm: Any) -> str | None:
 
 def _attempt(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None or not node.may_block():
-        original(lm, call, *args)
+        with _as_inner_run():
+            original(lm, call, *args)
         return
     with _admission(node, lm, call) as admission:
         settle = wait_for(admission)
@@ -78,7 +80,8 @@ def _attempt(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> No
 
 async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None:
-        await original(lm, call, *args)
+        with _as_inner_run():
+            await original(lm, call, *args)
         return
     with _admission(node, lm, call) as admission:
         settle = await asyncio.wrap_future(admission)
@@ -96,8 +99,33 @@ async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, *args: Any
 def _metering_node(lm: Any) -> NodeServices | None:
     """Return the node that meters this model's request, or None if the gateway does or nobody should."""
     node = dspy_provider.metering_node()
-    is_exempt = node is None or is_mesh_model(lm) or isinstance(lm, dspy.utils.DummyLM) or has_mesh_key(lm)
+    is_exempt = (
+        node is None
+        or _job_hook() is not None
+        or is_mesh_model(lm)
+        or isinstance(lm, dspy.utils.DummyLM)
+        or has_mesh_key(lm)
+    )
     return None if is_exempt else node
+
+
+def _job_hook() -> Any:
+    """Return the module that sends all of this process's model requests to a job's gateway, if there is one."""
+    hook = sys.modules.get("_meshnode_redirect")
+    return hook if hook is not None and hook.GATEWAY else None
+
+
+@contextmanager
+def _as_inner_run() -> Iterator[None]:
+    """Inside a job, have its gateway apply the budget of the current run too."""
+    if (hook := _job_hook()) is None or dspy_provider.metering_node() is None:
+        yield
+        return
+    token = hook.inner_run.set(dspy_provider.current_origin().run)
+    try:
+        yield
+    finally:
+        hook.inner_run.reset(token)
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -24,6 +24,9 @@ class Attempt:
     secrets: Mapping[str, str] = field(repr=False)
     store: LocalStore
     writer: CopyWriter
+    env: Mapping[str, str] = field(default_factory=dict)
+    direct: Sequence[str] = ()
+    dotenv_names: frozenset[str] = frozenset()
 
 
 class ReplayReport(msgspec.Struct):

@@ -26,6 +26,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
 from meshnode.errors import AppError, MeshError, StorageError
+from meshnode.evaluation.spending import spent_on
 from meshnode.jobs import files, parts
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.evaluations import EvaluationFile
@@ -38,6 +39,7 @@ from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
 from meshnode.jobs.workspace import STARTUP, Workspace
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.service import Models
 from meshnode.shipping.overlay import Environment
 from meshnode.shipping.project import Project, project_chunks
@@ -159,6 +161,8 @@ class Execution:
                 number=self._state.attempts,
                 seed=spec.seed,
                 secrets=secrets,
+                env=spec.env,
+                direct=spec.direct,
                 store=self._writer.store,
                 writer=self._writer,
             )
@@ -169,9 +173,18 @@ class Execution:
             self._activity, self._state.is_running = "", True
             await self._store()  # before the first side effect
             ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+        if not gateway.report.recorded + gateway.report.requested + gateway.report.failed:
+            await self._warn_of_unseen_requests()
         self._state.exit_code = ending.code
         if ending.reason:
             raise AppError(ending.reason)
+
+    async def _warn_of_unseen_requests(self) -> None:
+        mesh = self._site.mesh
+        has_budget = mesh.state.machine.ledger.rules(account_of_run(self._run_id)) is not None
+        if has_budget and await spent_on(mesh, self._run_id) is None:  # its remote programs are not recorded either
+            self._state.warning = _UNSEEN
+            self._log.add_note(f"warning: {_UNSEEN}")
 
     async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
         cache, folder, script = self._site.cache, self._workspace.project, self._spec.script
@@ -309,6 +322,10 @@ class Execution:
         await self._writer.write(replace(delta, parts=[*delta.parts, json_part(parts.STATE, self._state)]))
 
 
+_UNSEEN = (
+    "no model response was recorded, so the budget did not apply to any; if the job called a model, it bypassed the "
+    "gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
+)
 _DIVERGED = (
     "warning: the script sends other requests than before, so it pays for them again; "
     "keep the time, unseeded random values and external data out of its prompts"

@@ -36,6 +36,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     env: dict[str, str] = {}
     stdin: str = ""
     secrets: list[str] = []
+    direct: list[str] = []
     tags: dict[str, str] = {}
     timeout_s: float | None = None
     restart: Restart = "always"
@@ -45,7 +46,8 @@ class JobState(msgspec.Struct, kw_only=True):
     """The state of a job's latest attempt.
 
     is_running: its command has started, and its end was not recorded. exit_code: None unless the command has ended by
-    itself or at a limit. reason: why the attempt failed. seconds: the running time of all attempts.
+    itself or at a limit. reason: why the attempt failed. warning: what its user must know although it succeeded.
+    seconds: the running time of all attempts.
     """
 
     attempts: int = 0
@@ -53,6 +55,7 @@ class JobState(msgspec.Struct, kw_only=True):
     is_running: bool = False
     exit_code: int | None = None
     reason: str = ""
+    warning: str = ""
     seconds: float = 0.0
     log_bytes: int = 0
     replay: ReplayReport = msgspec.field(default_factory=ReplayReport)

@@ -35,6 +35,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a job's latest attempt.
 
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
+    warning: a reason to doubt its budget, if there is one.
     """
 
     run: str
@@ -45,6 +46,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     replay: ReplayReport
     files: list[ResultFile]
+    warning: str = ""
 
 
 class LogText(msgspec.Struct, frozen=True):
@@ -94,6 +96,7 @@ class JobReader:
             run=self.run_id,
             exit_code=state.exit_code,
             reason=state.reason,
+            warning=state.warning,
             host=state.host,
             attempts=state.attempts,
             seconds=state.seconds,

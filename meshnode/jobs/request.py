@@ -25,6 +25,7 @@ MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 _SCRIPTS = (".py", ".ipynb")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _UNDECODED = re.compile(r"[\ud800-\udfff]")  # how Python represents such bytes
+_HOST = re.compile(r"[\w.:-]{1,260}", re.ASCII)
 _PYTHON = re.compile(r"python3?")
 
 
@@ -36,6 +37,7 @@ class JobOptions(TypedDict, total=False):
     timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
     reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
     by: who submitted it; by default, USER@HOST. stdin: the text that the command reads, for example with `input()`.
+    direct: servers, as HOST or HOST:PORT, whose requests bypass the gateway, and so the budget and replay.
     """
 
     name: str | None
@@ -43,6 +45,7 @@ class JobOptions(TypedDict, total=False):
     tags: Mapping[str, str]
     secrets: Mapping[str, str]
     env: Mapping[str, str]
+    direct: Sequence[str]
     stdin: str
     timeout_s: float | None
     restart: Restart
@@ -61,6 +64,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     tags: dict[str, str] = {}
     secrets: dict[str, str] = {}
     env: dict[str, str] = {}
+    direct: list[str] = []
     stdin: str = ""
     timeout_s: float | None = None
     restart: Restart = "always"
@@ -103,6 +107,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             budget_limit("", self.budget_usd)
         if self.timeout_s is not None and not 0 < self.timeout_s < math.inf:
             raise InvalidInput(f"timeout_s must be a number of seconds above 0, got {self.timeout_s}")
+        if invalid := [one for one in self.direct if not _HOST.fullmatch(one)]:
+            raise InvalidInput(f"{invalid[0]!r} is not a server for --direct; give HOST or HOST:PORT, without a path")
         self._check_arguments()
 
     def _check_arguments(self) -> None:

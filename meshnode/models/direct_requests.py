@@ -128,6 +128,6 @@ class DirectRequests:
                 del self._backends[next(iter(self._backends))]
             settings = ModelSettings(base=base, api="anthropic" if name.startswith("anthropic/") else "openai")
             self._backends[key] = with_limits(
-                _await_caller, name, settings, self._limits, self._spending, requires_price=False
+                _await_caller, name, settings, self._limits, self._spending, unpriced=None
             )
         return self._backends[key]

@@ -29,8 +29,18 @@ from meshnode.models.responses.usage_types import UsageDetails as UsageDetails
 
 #: A request's API format, which determines its path under /v1. For "stored_response", see `stored_responses`.
 #: "gemini" is Gemini's own, for jobs; its body has the added fields `model`, `method` and `stream` from its URL.
+#: "ollama" is Ollama's own, for jobs; its body has the added field `route`, and its stream's lines are sent as events.
 Form: TypeAlias = Literal[
-    "chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens", "stored_response", "gemini"
+    "chat",
+    "responses",
+    "messages",
+    "embeddings",
+    "completions",
+    "rerank",
+    "count_tokens",
+    "stored_response",
+    "gemini",
+    "ollama",
 ]
 PATHS: Mapping[Form, str] = {
     "chat": "chat/completions",
@@ -42,7 +52,9 @@ PATHS: Mapping[Form, str] = {
     "count_tokens": "messages/count_tokens",
 }
 #: Formats that are never translated (`native_formats`).
-NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens", "stored_response", "gemini"})
+NATIVE_ONLY: frozenset[Form] = frozenset(
+    {"completions", "rerank", "count_tokens", "stored_response", "gemini", "ollama"}
+)
 #: Formats that are free, and so bypass limits and statistics.
 UNMETERED: frozenset[Form] = frozenset({"count_tokens", "stored_response"})
 #: Formats that generate no tokens, and so never stream.
@@ -56,7 +68,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     """A request's attribution, used for limits and spend reports. Empty fields are unknown.
 
     trace: the caller's traceparent. mark: identifies the calling task on its node
-    (`meshnode.programs.tasks.abandoned`).
+    (`meshnode.programs.tasks.abandoned`). inner_run: a run that the job `run` has started; its budget applies too.
     """
 
     node: str = ""
@@ -65,6 +77,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     run: str = ""
     trace: str = ""
     mark: str = ""
+    inner_run: str = ""
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +26,7 @@ from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
 from meshnode.models.endpoints import discovery
+from meshnode.models.endpoints.billable import billable_only
 from meshnode.models.endpoints.live_load import LiveEndpointLoad
 from meshnode.models.endpoints.local import Endpoint
 from meshnode.models.endpoints.peer_requests import LocalEndpoint, PeerRequests
@@ -49,7 +50,7 @@ from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.refused_runs import RefusedRuns
-from meshnode.models.request_types import Answer, BackendMiddleware, Call, Origin, Usage
+from meshnode.models.request_types import PATHS, Answer, Backend, BackendMiddleware, Call, Origin, Usage
 from meshnode.models.routing.advertisements import (
     GetOffers,
     NodeOffers,
@@ -71,6 +72,7 @@ from meshnode.programs.tasks.observation import uncached_runs
 from meshnode.usage import Use
 
 if TYPE_CHECKING:
+    from meshnode.models.job_relay import JobRelay
     from meshnode.models.middleware.single_flight import Cache
     from meshnode.models.python_api import ChatResponse, Messages
 
@@ -112,6 +114,7 @@ class Models:
         self.catalog = ModelCatalog(mesh, self._endpoints, self._peers)
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
+        self.relay: JobRelay | None = None  # set in a client that runs inside a job
         self._peer_requests = PeerRequests(mesh, self._endpoints, lambda: self.advertiser.is_leaving)
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
@@ -140,9 +143,13 @@ class Models:
 
         Raises UnknownMethod (no such model), Unreachable, Overloaded, MeshTimeout, InvalidInput, RemoteError.
         """
+        return await self.observed(call, tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
+
+    async def observed(self, call: Call, request: Awaitable[Answer]) -> Answer:
+        """Await a request, counting it as in flight and noting a budget error for its run."""
         self.in_flight += 1
         try:
-            answer = await (tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
+            answer = await request
         except BaseException as error:
             self._finished()
             self._refused_runs.observe(call.origin.run, error)
@@ -158,11 +165,15 @@ class Models:
         self.in_flight -= 1
 
     async def _ask(self, call: Call) -> Answer:
-        if not self._is_known(call.model):
-            await self._look_for(call.model)
+        if self.relay is not None and call.model not in self._endpoints and call.form in PATHS:
+            send: Backend = self.relay.ask
+        else:
+            if not self._is_known(call.model):
+                await self._look_for(call.model)
+            send = self._dispatcher.ask
         if call.origin.run in uncached_runs:
             call = msgspec.structs.replace(call, reuse=False)
-        ask, mark = partial(self._dispatcher.ask, call), call.origin.mark
+        ask, mark = partial(send, call), call.origin.mark
         answering = abandoned_runs.guard(mark, ask) if mark else ask()
         if call.timeout_s is None:
             return await answering
@@ -199,6 +210,13 @@ class Models:
     def with_keys(self, secrets: Mapping[str, str]) -> JobModels:
         """Return the models that the provider keys among a job's secrets give access to. Close it after use."""
         return JobModels(job_key_settings(secrets, self._settings()), self._build_server, self._mesh.me.name)
+
+    def metered(self, backend: Backend, name: str, settings: ModelSettings, *, unpriced: str) -> Backend:
+        """Put a backend under the mesh's limits. unpriced: the error if a budget applies and its price is unknown."""
+        limited = partial(
+            with_limits, name=name, settings=settings, limits=self.limits, spending=self.spending, unpriced=unpriced
+        )
+        return billable_only(limited)(backend)
 
     async def chat(self, model: str, messages: Messages, **fields: Any) -> ChatResponse:
         """Send a prompt or conversation to a model. `fields` are OpenAI chat completion parameters.
@@ -241,9 +259,9 @@ class Models:
 
     def _price_of(self, model: str, usage: Usage) -> float:
         """Return the cost in dollars, or 0 if the price is unknown."""
-        return self._known_price_of(model, usage) or 0.0
+        return self.known_price_of(model, usage) or 0.0
 
-    def _known_price_of(self, model: str, usage: Usage) -> float | None:
+    def known_price_of(self, model: str, usage: Usage) -> float | None:
         """Return the cost in dollars at the advertised price, or None if there is none."""
         offers = (endpoint.offer() for endpoint in self._dispatcher.endpoints_of(model))
         priced = next((offer for offer in offers if offer.usd_in >= 0), None)
@@ -254,7 +272,7 @@ class Models:
         for use in uses:
             if use.model.startswith(MESH_MODEL_PREFIX) and not use.priced:
                 tokens = Usage(use.prompt_tokens, use.completion_tokens)
-                usd = self._known_price_of(use.model.removeprefix(MESH_MODEL_PREFIX), tokens)
+                usd = self.known_price_of(use.model.removeprefix(MESH_MODEL_PREFIX), tokens)
                 if usd is not None:
                     use.priced, use.money = use.answered, round(usd * NANO)
 
@@ -391,6 +409,8 @@ class Models:
         for task in retiring:
             task.cancel()
         await self.direct.aclose()
+        if self.relay is not None:
+            await self.relay.aclose()
         await asyncio.gather(*retiring, self.limits.abandoned.abort(), return_exceptions=True)
         for endpoint in self._endpoints.values():
             await endpoint.aclose()

@@ -296,7 +296,9 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     async def _start(self, parts: NodeComponents, environment: Mapping[str, str]) -> None:
         self.stack.push_async_callback(parts.work.close)
         self.stack.push_async_callback(parts.ecosystems.close)
-        await parts.work.start(parts.slots.set_load, environment, offer=parts.membership.set_programs)
+        await parts.work.start(
+            parts.slots.set_load, environment, offer=parts.membership.set_programs, models=parts.models
+        )
         if parts.controllers is not None:
             self.stack.callback(parts.controllers.save)
             tune_workers(parts.controllers, parts.work, self.config.worker_threads)

@@ -1,12 +1,16 @@
-"""A client that runs inside a job: it finds the job's mesh, and has hosts run its app from the job's files."""
+"""A client that runs inside a job: hosts run its app from the job's files, and the job pays for its models."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+from meshnode.core.config.node import Config
+from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
 from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE
 from meshnode.mesh import Mesh
+from meshnode.models.job_relay import JobRelay
+from meshnode.models.service import Models
 from meshnode.programs.app import App
 from meshnode.programs.import_guard import is_unguarded
 from meshnode.programs.tasks.run_code import RunCode
@@ -15,6 +19,16 @@ from meshnode.programs.tasks.run_code import RunCode
 def is_in_job() -> bool:
     """Whether this process belongs to a job."""
     return JOB_VARIABLE in os.environ
+
+
+def job_relay(config: Config, mesh: Mesh, models: Models) -> JobRelay | None:
+    """Return the relay for the model requests of a client in a job, unless the client has joined another mesh."""
+    if not is_in_job() or not (gateway := os.environ.get(GATEWAY_VARIABLE)):
+        return None
+    run_id = os.environ[JOB_VARIABLE]
+    has_job_seeds = ",".join(config.seeds) == os.environ.get("MESHNODE_SEEDS")
+    is_job_mesh = has_job_seeds or mesh.state.machine.runs.get(run_id) is not None
+    return JobRelay(gateway, run_id, models.known_price_of) if is_job_mesh else None
 
 
 async def job_code(mesh: Mesh, app: App | None) -> RunCode | None:

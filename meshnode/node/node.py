@@ -46,7 +46,7 @@ from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.http_setup import NodeHttp
-from meshnode.node.job_client import job_code
+from meshnode.node.job_client import job_code, job_relay
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.run_defaults import task_timeout, with_defaults
 from meshnode.optimization.history import KIND as OPTIMIZATION
@@ -159,6 +159,7 @@ class Node:
             await self._parts.register_variables()
             if self.config.role == "client":
                 self._job_code = await job_code(self.mesh, self.app)
+                self._parts.models.relay = job_relay(self.config, self.mesh, self._parts.models)
         except BaseException:
             await self._stack.aclose()
             raise

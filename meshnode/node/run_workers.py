@@ -17,9 +17,11 @@ import structlog
 from meshnode.detached.shipment import open_shipment, read_any_copy
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod, Unreachable
 from meshnode.jobs.reader import JobReader
-from meshnode.jobs.workspace import host_variables
+from meshnode.jobs.replay.vendor_routes import JobVariables
+from meshnode.jobs.replay.worker_gateway import open_worker_gateway
+from meshnode.jobs.workspace import STARTUP, host_variables
 from meshnode.mesh import Mesh
-from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE, GatewayAddress
+from meshnode.models.service import Models
 from meshnode.node.code_pools import CodePools, Workers
 from meshnode.programs.tasks.run_code import OWN_FILES, RunCode
 from meshnode.shipping.project_cache import ProjectCache
@@ -36,12 +38,16 @@ OTHER_VERSION = "this host does not have the version of the app that the run sta
 
 
 class RunWorkers:
-    """The workers beside a node's current app. start(host): starts a pool. `environment` is for all workers."""
+    """The workers beside a node's current app. start(host): starts a pool.
+
+    environment: for all workers. models: for those of jobs. Both are set before any worker starts.
+    """
 
     def __init__(
         self, config: Config, mesh: Mesh, store: AppStore | None, start: Callable[[ProcessHost], Awaitable[Workers]]
     ) -> None:
         self.environment: Mapping[str, str] = {}
+        self.models: Models | None = None
         self.pools = CodePools()
         self._config = config
         self._mesh = mesh
@@ -116,7 +122,10 @@ class RunWorkers:
                     raise AppError("a job's secrets stay on its own host")
                 content: Callable[[], AsyncIterator[bytes]] = partial(job.project_content, project)
                 script = spec.script
-                variables = {**host_variables(os.environ), "HOME": str(private), **spec.env, **self._for_job(code.run)}
+                assert self.models is not None
+                gateway = open_worker_gateway(self.models, code.run, JobVariables(env=spec.env, direct=spec.direct))
+                variables = {**host_variables(os.environ), "HOME": str(private), **spec.env, **variables}
+                variables |= await stack.enter_async_context(gateway)
             else:
                 (project, content), script = await open_shipment(self._mesh, code, caller), code.script
             folder = private / f"project-{project.digest[:12]}"  # workers report the digest in the name
@@ -128,16 +137,11 @@ class RunWorkers:
         except (MeshError, OSError) as error:  # not the project's fault
             raise Unreachable(f"cannot fetch the run's code: {error}") from None
         interpreter = Interpreter(environment.python, path=[], inherits=not code.is_job)
-        host = ProcessHost(code.app, {**variables, **environment.variables}, folder=folder, interpreter=interpreter)
+        variables |= environment.variables
+        if code.is_job:
+            variables["PYTHONPATH"] = os.pathsep.join(filter(None, (str(STARTUP), variables.get("PYTHONPATH"))))
+        host = ProcessHost(code.app, variables, folder=folder, interpreter=interpreter)
         return await self._started(host, stack)
-
-    def _for_job(self, run_id: str) -> dict[str, str]:
-        """Return the variables that send a job's model requests to this node's gateway, at the job's expense."""
-        variables = dict(self.environment)
-        if BASE_VARIABLE in variables:
-            gateway = GatewayAddress(variables[BASE_VARIABLE], variables[KEY_VARIABLE])
-            variables |= GatewayAddress(gateway.base, gateway.key_for(run=run_id)).vendor_environment
-        return variables
 
     async def _started(self, host: ProcessHost, stack: AsyncExitStack) -> Workers:
         workers = await self._start(host)

@@ -20,6 +20,7 @@ from meshnode.core.tracing import SpanRecorder, await_within, within
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
+from meshnode.models.service import Models
 from meshnode.node.code_pools import Workers
 from meshnode.node.run_workers import RunWorkers
 from meshnode.programs.app import App
@@ -96,14 +97,15 @@ class TaskService:
         environment: Mapping[str, str],
         *,
         offer: Callable[[Iterable[str]], None] | None = None,
+        models: Models | None = None,
     ) -> None:
         """Start the workers, if this node offers programs. Raises AppError if the app does not load.
 
         load: receives (slots, busy) on each change. environment: extra variables for workers. offer: receives the
-        programs when a reload changes them.
+        programs when a reload changes them. models: for the workers of jobs.
         """
         self._load, self._environment, self._offer = load, environment, offer
-        self._run_workers.environment = environment
+        self._run_workers.environment, self._run_workers.models = environment, models
         if self._offers and not self._is_awaited():
             await self._started()
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 @click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
 @click.option("--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable of yours, encrypted.")
 @click.option("--env", metavar="NAME=VALUE", multiple=True, help="Set a variable that is not secret.")
+@click.option("--direct", metavar="HOST", multiple=True, help="Leave requests to this server out of budget and replay.")
 @click.option("--input", "stdin", metavar="TEXT", multiple=True, help="A line for input() to read; repeat for more.")
 @click.option("--timeout", metavar="DURATION", help="End the command after this long, such as 90, 30m or 12h.")
 @click.option(

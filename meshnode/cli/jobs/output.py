@@ -123,6 +123,8 @@ def finish_job(
         print_json(result | {"files": files})
     else:
         _print_result(result, saved)
+    if result.get("warning"):
+        print_status(f"warning: {result['warning']}")
     if failed := result["replay"].get("failed"):
         print_status(
             f"warning: {failed:,} of the job's model requests failed; `meshnode logs {result['run']}` may say why"

@@ -2,6 +2,10 @@
 
 listener          the loopback server and its key
 vendor_routes     the variables and URLs by which each vendor's clients arrive
+redirects         where a request goes that the job's hooks have redirected
+named_servers     sends requests to the URLs that a script names
+ollama_routes     stands in for a local Ollama
+worker_gateway    the same routes for a job's workers on other hosts
 attempt_gateway   the choice between replaying and sending a request
 journal           finds, claims and appends the run's recorded responses
 rows              a request and its response as a row of the run

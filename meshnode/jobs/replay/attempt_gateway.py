@@ -19,6 +19,7 @@ from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.listener import Client, Listener
 from meshnode.jobs.replay.rows import RequestKey, RowCodec
 from meshnode.jobs.replay.sender import Sender
+from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.refused_runs import budget_error_on_hosts
 from meshnode.models.request_types import Answer, Call, Origin, with_changes
@@ -69,8 +70,9 @@ class AttemptGateway:
         self._trusts_callers = True
         self._new_in_a_row = 0
         self._interruption = Interruption()
-        self._sender = Sender(models, attempt.secrets, self._interruption)
-        listener = Listener(self._respond, models, attempt.secrets, self._sender.offered)
+        variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
+        self._sender = Sender(models, variables, self._interruption)
+        listener = Listener(self._respond, models, variables, self._sender.offered)
         self.server, self.environment = listener.server, listener.environment
         self.report = ReplayReport(recorded=len(journal))
 
@@ -113,7 +115,7 @@ class AttemptGateway:
 
     async def _respond(self, call: Call, client: Client) -> Answer:
         """Return the recorded response to a request, or else a new one."""
-        call = with_changes(call, origin=replace(self._origin, trace=call.origin.trace))
+        call = with_changes(call, origin=replace(call.origin, run=self._origin.run))
         key = RequestKey.of(call, client.headers.get(CALLER_HEADER, b""))
         if (index := await self._claim(key)) is not None:
             return await self._replay(call, index)

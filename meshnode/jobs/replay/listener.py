@@ -5,18 +5,27 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from urllib.parse import quote, urlsplit
 
 from starlette.types import Receive, Scope, Send
 
+from meshnode.errors import MeshError, Unreachable
 from meshnode.gateway.api_key import new_key
-from meshnode.gateway.app import ModelGateway, Offer
+from meshnode.gateway.app import MAX_BODY, ModelGateway, Offer, ResponseWriter
 from meshnode.gateway.authentication import GatewayKeys, KeyHolder
+from meshnode.gateway.error_formats import error_body
+from meshnode.gateway.http.protocol import client_of
+from meshnode.gateway.http.request_body import receive_body
 from meshnode.gateway.http.server import HttpServer, listen
+from meshnode.jobs.replay import ollama_routes
 from meshnode.jobs.replay.flights import Flight
-from meshnode.jobs.replay.vendor_routes import Route, VendorRoutes
+from meshnode.jobs.replay.named_servers import NamedCall
+from meshnode.jobs.replay.redirects import Redirects, Target
+from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
+from meshnode.jobs.startup._meshnode_redirect import RUN_HEADER, TARGET_HEADER, UNREACHABLE_HEADER, is_catalog
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.json_bodies import encode, fields_of
-from meshnode.models.request_types import Answer, Call, Form, with_changes
+from meshnode.models.request_types import Answer, Call, Form, Origin, with_changes
 from meshnode.models.service import Models
 
 
@@ -38,7 +47,12 @@ _client: ContextVar[Client] = ContextVar("job_client")
 
 
 class _JobApp(ModelGateway):
-    """The ordinary gateway, which also takes the parts of a request that a vendor's route has in its URL."""
+    """The ordinary gateway, plus the routes of other vendors and the route for redirected requests."""
+
+    def __init__(self, listener: Listener, models: Models, address: str, key: str) -> None:
+        super().__init__(listener, GatewayKeys(key))
+        self._redirects = Redirects(models, address, key)
+        self._model_catalog = models.catalog
 
     def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
         route = _client.get().route
@@ -47,27 +61,66 @@ class _JobApp(ModelGateway):
         call = super()._parse(form, body, headers, holder)
         return with_changes(call, model=route.prefix + call.model) if route.prefix else call
 
+    async def _handle(
+        self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: ResponseWriter
+    ) -> None:
+        if not _client.get().route.is_redirect:  # which takes the attempt's key in the path
+            await super()._handle(scope, headers, receive, writer)
+            return
+        target, admission = Target.parse(headers.get(TARGET_HEADER.encode(), b"")), self._limiter.admit()
+        try:
+            body = await receive_body(scope, receive, admission, MAX_BODY)
+            try:
+                await self._redirected(target, body, scope, writer)
+            except Unreachable as error:
+                if writer.has_begun:
+                    raise
+                reason = {UNREACHABLE_HEADER: quote(str(error)[:1000])}
+                await writer.pass_on(Answer(502, error_body(error, "openai"), headers=reason), None)
+        finally:
+            admission.release()
+
+    async def _redirected(self, target: Target, body: bytes, scope: Scope, writer: ResponseWriter) -> None:
+        client, connection = _client.get(), client_of(scope)
+        if target.is_vacant and is_catalog(target.url):
+            path = urlsplit(target.url).path
+            await writer.pass_on(await ollama_routes.describe(path, body, self._redirects, self._model_catalog), None)
+            return
+        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in client.headers.items()}
+        call = self._redirects.call_for(target, headers, body)
+        if not isinstance(call, NamedCall) and call.form != "ollama":
+            writer.form = call.form
+            await writer.relay(await self._models.ask(call), call, connection)
+            return
+        client.server = target.identity if isinstance(call, NamedCall) else ""
+        response = await self._models.ask(call)
+        try:
+            await writer.pass_on(response if client.server else ollama_routes.as_ollama(response), connection)
+        except MeshError:
+            assert connection is not None
+            connection.transport.close()  # as the server did; an error event would have to be in its format
+
 
 class Listener:
     """The ASGI app in front of the ordinary gateway, and the `Models` behind it.
 
-    environment: the base URLs and API keys that direct model clients here. They replace secrets of the same name.
+    environment: the base URLs and API keys that direct model clients here. They replace variables of the same name.
     """
 
     def __init__(
         self,
         respond: Callable[[Call, Client], Awaitable[Answer]],
         models: Models,
-        secrets: Mapping[str, str],
+        variables: JobVariables,
         offered: Collection[str],
     ) -> None:
         self._respond = respond
         self._models = models
         key, listener = new_key(), listen("127.0.0.1", 0)
         listener.listen()
-        self._app = _JobApp(self, GatewayKeys(key))
         self.server = HttpServer(self, listener)
-        self._routes = VendorRoutes(GatewayAddress.at(self.server.address, key), secrets, offered)
+        self._app = _JobApp(self, models, self.server.address, key)
+        self._routes = VendorRoutes(GatewayAddress.at(self.server.address, key), variables, offered)
         self.environment = self._routes.environment
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -86,4 +139,6 @@ class Listener:
 
     def ask(self, call: Call) -> Awaitable[Answer]:
         """Return the response to the current client's request."""
-        return self._respond(call, _client.get())
+        client = _client.get()
+        inner_run = client.headers.get(RUN_HEADER.encode(), b"")[:100].decode("latin-1")
+        return self._respond(with_changes(call, origin=Origin(trace=call.origin.trace, inner_run=inner_run)), client)

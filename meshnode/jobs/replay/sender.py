@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum, auto
+from urllib.parse import urlsplit
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.vendors import vendor_of
@@ -13,6 +14,9 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.gateway.error_formats import Refused
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
+from meshnode.jobs.replay.named_servers import NamedCall, NamedServers
+from meshnode.jobs.replay.vendor_routes import JobVariables
+from meshnode.jobs.startup._meshnode_redirect import is_loopback
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import UNMETERED, Answer, Call, with_changes
 from meshnode.models.responses.verdicts import Verdict, verdict_of
@@ -53,9 +57,10 @@ def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: b
 class Sender:
     """Sends requests with the mesh's provider keys or the job's own. offered: the mesh's models at the start."""
 
-    def __init__(self, models: Models, secrets: Mapping[str, str], interruption: Interruption) -> None:
+    def __init__(self, models: Models, variables: JobVariables, interruption: Interruption) -> None:
         self._models = models
-        self._own_models = models.with_keys(secrets)
+        self._own_models = models.with_keys(variables.provider_variables)
+        self._named_servers = NamedServers(models)
         self._interruption = interruption
         self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
         self.offered = {offer.model for _, offer in models.offers() if offer.answered or not offer.failed}
@@ -63,17 +68,18 @@ class Sender:
 
     def note_success(self, call: Call) -> None:
         """Remember that a request has been answered, now or in an earlier attempt."""
-        self._known_models.add(call.model)
+        self._known_models.add(_endpoint_of(call))
         if call.form not in UNMETERED:
-            self._probes[call.model] = call
+            self._probes[_endpoint_of(call)] = call
 
     def wait_reason(self) -> str | None:
         """Return why the requests for one of the job's models are in backoff, if they are."""
         return next((reason for model in self._known_models for reason in self.waits(model)), None)
 
     async def aclose(self) -> None:
-        """Close the endpoints that use the job's own keys."""
+        """Close the job's own endpoints."""
         await self._own_models.aclose()
+        await self._named_servers.aclose()
 
     async def send_until_final(self, call: Call, flight: Flight) -> tuple[Answer | MeshError, MeshError | None] | None:
         """Return the outcome for the script and, if it is a failure, its error. None if the attempt is stopping."""
@@ -82,24 +88,51 @@ class Sender:
             outcome = await self._send(call, flight)
             if isinstance(outcome, Answer) and outcome.status < 400:
                 return outcome, None
-            is_known, is_own = self._is_known(call.model, outcome), self._is_own(call.model)
-            error, remedy = diagnose(outcome, is_known_model=is_known, is_own_key=is_own)
-            if is_own and isinstance(outcome, Answer) and outcome.status in (401, 403):
-                outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
+            outcome, error, remedy = self._judge(call, outcome)
             if flight.has_begun or remedy is Remedy.DELIVER or (remedy is Remedy.PROBE and is_server_well):
                 return outcome, error
             if remedy is Remedy.STOP:
                 self._interruption.report(error)
                 break
             flight.failure, pause_s = error, backoff_delay(pause_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
+            wait_s = max(pause_s, error.retry_after_s if isinstance(call, NamedCall) else 0.0)  # nothing else retries
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._interruption.is_stopping.wait(), pause_s)
-            is_server_well = remedy is Remedy.PROBE and await self._probe(call.model, pause_s)
+                await asyncio.wait_for(self._interruption.is_stopping.wait(), wait_s)
+            is_server_well = remedy is Remedy.PROBE and await self._probe(_endpoint_of(call), pause_s)
         return None
+
+    def _judge(self, call: Call, outcome: Answer | MeshError) -> tuple[Answer | MeshError, MeshError, Remedy]:
+        """Return what the script would get for a failure, its error, and its handling."""
+        is_named = isinstance(call, NamedCall)
+        is_known, is_own = self._is_known(_endpoint_of(call), outcome), is_named or self.is_own(call.model)
+        error, remedy = diagnose(outcome, is_known_model=is_known, is_own_key=is_own)
+        is_rejected = isinstance(outcome, Answer) and outcome.status in (401, 403)
+        if (
+            isinstance(error, BudgetUsedUp)
+            and error.run_id == call.origin.inner_run != ""
+            and error.run_id != call.origin.run
+        ):
+            remedy = Remedy.DELIVER  # the script has set that budget, and handles it
+        elif isinstance(call, NamedCall):
+            verdict, is_local = verdict_of(outcome), is_loopback(urlsplit(call.url).hostname or "")
+            # The script may have a wrong URL, or be waiting for a server that it has started.
+            if verdict not in (Verdict.BUSY, Verdict.BUDGET) and (
+                not is_known or (is_local and verdict is Verdict.UNREACHED)
+            ):
+                remedy = Remedy.DELIVER
+            if is_rejected and call.lacks_key:
+                advice = "the mesh's keys never go to a URL that a script names; pass your own with --secret NAME"
+                outcome = Refused("unauthorized", f"{call.origin_url} needs an API key: {advice}")
+        elif is_own and is_rejected:
+            outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
+        return outcome, error, remedy
 
     async def _send(self, call: Call, flight: Flight) -> Answer | MeshError:
         try:
-            response = await (self._own_models if self._is_own(call.model) else self._models).ask(call)
+            if isinstance(call, NamedCall):
+                response = await self._named_servers.ask(call)
+            else:
+                response = await (self._own_models if self.is_own(call.model) else self._models).ask(call)
             if response.status < 400:
                 flight.failure = None
                 await flight.receive(response)
@@ -115,13 +148,13 @@ class Sender:
                 return True
         return model in self._known_models
 
-    def _is_own(self, model: str) -> bool:
+    def is_own(self, model: str) -> bool:
         """Return whether the job's own provider key pays for a model."""
         return self._own_models.serves(model, self.offered)
 
     def waits(self, model: str) -> Mapping[str, float]:
         """Return the remaining backoff for a model in seconds, by reason."""
-        return self._own_models.dispatcher.waits.reasons(model) if self._is_own(model) else self._models.waits(model)
+        return self._own_models.dispatcher.waits.reasons(model) if self.is_own(model) else self._models.waits(model)
 
     async def _probe(self, model: str, pause_s: float) -> bool:
         """Return whether a request that succeeded before still does. Short outages end without paying for this."""
@@ -132,4 +165,10 @@ class Sender:
         ):
             return False
         outcome = await self._send(with_changes(call, reuse=False), Flight())
+        if isinstance(call, NamedCall) and isinstance(outcome, Answer) and outcome.status in (401, 403):
+            return True  # its signature has expired, but the server works
         return isinstance(outcome, Answer) and outcome.status < 400
+
+
+def _endpoint_of(call: Call) -> str:
+    return f"{call.origin_url} {call.model}" if isinstance(call, NamedCall) else call.model

@@ -5,12 +5,14 @@ from __future__ import annotations
 import hmac
 import re
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from starlette.types import Scope
 
 from meshnode.core.config.vendors import VENDORS
 from meshnode.gateway.app import PREFIX
+from meshnode.jobs.startup._meshnode_redirect import DIRECT_VARIABLE, GATEWAY_VARIABLE, ROUTE, is_direct
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.request_types import PATHS
 
@@ -21,10 +23,28 @@ class Route(NamedTuple):
     """The parts of a request that are in its URL.
 
     prefix: of its model's name in the mesh. gemini: the fields that the "gemini" format adds to the body.
+    is_redirect: the request names its URL in a header; see `redirects`.
     """
 
     prefix: str = ""
     gemini: Mapping[str, str | bool] | None = None
+    is_redirect: bool = False
+
+
+@dataclass(frozen=True)
+class JobVariables:
+    """The variables that a job brings. dotenv_names: those that its `.env` files set. direct: its exempt hosts."""
+
+    secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
+    env: Mapping[str, str] = field(default_factory=dict)
+    dotenv_names: Collection[str] = ()
+    direct: Collection[str] = ()
+
+    @property
+    def provider_variables(self) -> Mapping[str, str]:
+        """The job's own provider keys and base URLs."""
+        bases = {name for vendor in VENDORS.values() for name in vendor.base_variables}
+        return {**{name: value for name, value in self.env.items() if name in bases}, **self.secrets}
 
 
 class VendorRoutes:
@@ -32,27 +52,35 @@ class VendorRoutes:
 
     The base URLs start with the attempt's key, because scripts often set a key of their own, which is then ignored.
     Vendors other than OpenAI and Anthropic are served under /KEY/VENDOR if the mesh or the job has their key. The job
-    keeps its own key for them, which scripts often pass along with an explicit URL.
+    keeps its own keys, which scripts pass to URLs that they name. It also keeps a base URL that the gateway would not
+    use in its place; the hooks then redirect those requests.
     """
 
-    def __init__(self, address: GatewayAddress, secrets: Mapping[str, str], offered: Collection[str]) -> None:
+    def __init__(self, address: GatewayAddress, job: JobVariables, offered: Collection[str]) -> None:
         self._key = address.key.encode()
-        root = f"{address.base.removesuffix('/v1')}/{address.key}"
-        self.environment = {**address.environment, **GatewayAddress(f"{root}/v1", address.key).vendor_environment}
+        root, given = f"{address.base.removesuffix('/v1')}/{address.key}", job.provider_variables
+        usual = GatewayAddress(f"{root}/v1", address.key).vendor_environment
+        self.environment = {**address.environment, GATEWAY_VARIABLE: root, DIRECT_VARIABLE: " ".join(job.direct)}
         for vendor in VENDORS.values():
-            own = vendor.key_variable(secrets)
-            if vendor.base_variables[0] in self.environment or (own is None and vendor.wildcard not in offered):
+            own, is_usual = vendor.key_variable(job.secrets), vendor.base_variables[0] in usual
+            if own is None and not is_usual and vendor.wildcard not in offered:
                 continue
-            base, key = f"{root}/{vendor.name}", address.key if own is None else secrets[own]
-            self.environment |= dict.fromkeys(vendor.base_variables, base if vendor.version else f"{base}/v1")
-            usual, *aliases = vendor.key_variables  # GOOGLE_API_KEY may be a secret for Google's other services
-            self.environment |= dict.fromkeys([usual, *(name for name in aliases if name not in secrets)], key)
+            own_base = vendor.base(given)
+            is_kept = (own is None or is_direct(own_base, job.direct)) if own_base else False
+            if not is_kept and (own_base or not set(vendor.base_variables) & set(job.dotenv_names)):
+                base = f"{root}/{vendor.name}" + ("" if vendor.version else "/v1")
+                self.environment |= {name: usual.get(name, base) for name in vendor.base_variables}
+            first, *aliases = vendor.key_variables  # GOOGLE_API_KEY may be a secret for Google's other services
+            names = [name for name in (first, *aliases) if name != own and (name == first or name not in job.secrets)]
+            self.environment |= dict.fromkeys(names, address.key if own is None else job.secrets[own])
 
     def rewrite(self, scope: Scope) -> Route:
         """Give a request an ordinary route and credential."""
         key, _, path = scope["path"].lstrip("/").partition("/")
         if not hmac.compare_digest(key.encode(errors="replace"), self._key):
             return Route()  # it needs the key in a header
+        if path == ROUTE:
+            return Route(is_redirect=True)
         headers = [header for header in scope["headers"] if header[0] not in (b"authorization", b"x-api-key")]
         scope["headers"], route = [*headers, (b"x-api-key", self._key)], Route()
         name, _, rest = path.partition("/")

@@ -45,6 +45,7 @@ class _Loader:
 
 
 _finder = _Finder()
+_warned: set[str] = set()
 
 
 def when_imported(name: str, patch: Callable[[Any], None]) -> None:
@@ -57,8 +58,15 @@ def when_imported(name: str, patch: Callable[[Any], None]) -> None:
         sys.meta_path.insert(0, _finder)
 
 
+def warn(message: str) -> None:
+    """Write a warning to the job's log, once for each process."""
+    if message not in _warned and sys.__stderr__ is not None:
+        _warned.add(message)
+        print(f"[meshnode: warning: {message}]", file=sys.__stderr__, flush=True)
+
+
 def wrap(module_name: str, path: str, wrapper: Callable[..., Any]) -> None:
-    """Make a function or method call `wrapper(original, *args, **kwargs)`. Does nothing if this version lacks it."""
+    """Make a function or method call `wrapper(original, *args, **kwargs)`. Warns if this version lacks it."""
 
     def patch(owner: Any) -> None:
         *classes, name = path.split(".")
@@ -66,6 +74,7 @@ def wrap(module_name: str, path: str, wrapper: Callable[..., Any]) -> None:
             owner = getattr(owner, part, None)
         original = getattr(owner, name, None)
         if original is None:
+            warn(f"this version of {module_name} has no {path}, so model requests may escape the budget or replay")
             return
 
         @functools.wraps(original)

@@ -13,7 +13,9 @@ from meshnode.errors import ConfigError
 from meshnode.models.endpoints.api_fallback import backend_of, profile_of_provider
 from meshnode.models.endpoints.billable import billable_only
 from meshnode.models.endpoints.native_formats import with_native_formats
+from meshnode.models.endpoints.ollama_format import with_ollama_format
 from meshnode.models.endpoints.request_parameters import with_parameters
+from meshnode.models.endpoints.self_hosted import is_self_hosted
 from meshnode.models.endpoints.statistics import EndpointStatistics, with_statistics
 from meshnode.models.limits.prices import price_of
 from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
@@ -56,6 +58,7 @@ class Endpoint:
         self.profile = profile_of_provider(self._provider, settings)
         self.statistics = EndpointStatistics(changed)
         self._price = price_of(name, settings)
+        self._is_self_hosted = is_self_hosted(name, settings)
         self._throttle = Throttle(settings.parallel)
         self._breaker = Breaker(opened=self._failed)
         self._probe_task: asyncio.Task[None] | None = None
@@ -65,8 +68,9 @@ class Endpoint:
         rules = (settings.default_params, settings.forced_params, settings.dropped_params, settings.max_output_tokens)
         self._upstream = fingerprint(settings.api, address, settings.model or name, *[repr(rules)] * any(rules))
         self.on_answered: Callable[[float, float, float], None] | None = None
+        backend = with_native_formats(backend_of(self._provider, settings), self._provider)
         limited = with_time_limits(
-            with_redaction(with_native_formats(backend_of(self._provider, settings), self._provider)),
+            with_redaction(with_ollama_format(backend, self._provider, settings)),
             first_token_s=settings.first_token_timeout_s,
             gap_s=settings.gap_timeout_s,
             total_s=settings.timeout_s,
@@ -163,6 +167,7 @@ class Endpoint:
             -1.0 if self._price is None else self._price.output,
             upstream=self._upstream,
             timeout_s=self.settings.timeout_s,
+            is_self_hosted=self._is_self_hosted,
         )
 
     def has_same_settings(self, other: object) -> bool:

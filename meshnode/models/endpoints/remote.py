@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from channels.spec import INFERENCE
-from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
+from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
@@ -133,6 +133,8 @@ class RemoteEndpoint:
         if call.form in NATIVE_ONLY and not self.advertised.upstream:
             path = PATHS.get(call.form, "responses/ID")
             raise RemoteError(f"this node's release lacks /v1/{path}; upgrade it", code="bad_answer")
+        if call.form == "ollama" and not self.advertised.is_self_hosted:
+            raise InvalidInput("Ollama's API reaches only self-hosted models, on nodes of this release or a later one")
         if not self.is_use_noted:
             self._on_use(self)
         flow = flow_of(call)

@@ -13,6 +13,7 @@ from socksio import SOCKSError
 
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
+from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
 from meshnode.models.responses.sources import Pump
 
@@ -20,19 +21,26 @@ _ERRORS = (httpx2.HTTPError, SOCKSError, OSError)
 
 
 class HttpxTransport:
-    """Pooled connections to any origin. Raises ConfigError for invalid proxy or certificate settings."""
+    """Pooled connections to any origin. Raises ConfigError for invalid proxy or certificate settings.
 
-    def __init__(self, connect_timeout_s: float) -> None:
+    client: the settings to use instead of the node's.
+    """
+
+    def __init__(self, connect_timeout_s: float, client: ClientSettings | None = None) -> None:
         for logger in map(logging.getLogger, ("httpx2", "httpcore2")):
             if logger.level == logging.NOTSET:
                 logger.setLevel(logging.WARNING)  # they log every request's URL
         self._connect_timeout_s = connect_timeout_s
         self._readers: set[asyncio.Task[None]] = set()
         try:
+            own: dict[str, Any] = {}
+            if client is not None:
+                own = {"proxy": client.proxy, "verify": client.tls_context(), "trust_env": False}
             self._client = httpx2.AsyncClient(
                 # `request` limits the time to connect; the endpoint's middleware limits other waits and concurrency.
                 timeout=httpx2.Timeout(None),
                 limits=httpx2.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=IDLE_S),
+                **own,
             )
         except (ValueError, httpx2.InvalidURL):
             raise ConfigError("invalid proxy URL; check HTTPS_PROXY, HTTP_PROXY and ALL_PROXY on the node") from None

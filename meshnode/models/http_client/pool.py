@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Mapping
 from ipaddress import ip_address
 from typing import Protocol
@@ -12,12 +13,14 @@ from urllib.request import getproxies, proxy_bypass
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import ConfigError, MeshError, RemoteError, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
+from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.http_client.plain_transport import PlainTransport
 from meshnode.models.http_client.responses import UpstreamResponse
 
 PROBE_TIMEOUT_S = 5.0
 MAX_REDIRECTS = 5
 _HEADERS = {"content-type": "application/json", "user-agent": "meshnode"}
+_PLAIN_HEADERS = frozenset({"host", "accept-encoding"})  # the plain transport sets its own
 
 
 class HttpTransport(Protocol):
@@ -33,13 +36,20 @@ class HttpTransport(Protocol):
 
 
 class HttpConnectionPool:
-    """Connection pool for one model server. Paths are relative to `base`, "http(s)://host[:port]/path".
+    """Connection pool for one model server. Relative paths start at `base`, "http(s)://host[:port]/path".
 
-    headers: credentials and the like, sent with each request but never to another origin. Raises ConfigError for an
-    invalid URL.
+    headers: credentials and the like, sent with each request but never to another origin. client: the settings to use
+    instead of the node's. Raises ConfigError for an invalid URL.
     """
 
-    def __init__(self, base: str, headers: Mapping[str, str], *, connect_timeout_s: float = 5.0) -> None:
+    def __init__(
+        self,
+        base: str,
+        headers: Mapping[str, str],
+        *,
+        connect_timeout_s: float = 5.0,
+        client: ClientSettings | None = None,
+    ) -> None:
         url = _parse(base)
         if url is None:
             raise ConfigError(f"{hide_in_text(base)!r} is not a valid model server URL; use http://HOST:PORT/v1")
@@ -48,7 +58,9 @@ class HttpConnectionPool:
         self._base = self.origin + url.path.rstrip("/")
         self._credentials = _validated(headers)
         self._connect_timeout_s = connect_timeout_s
-        self._plain = PlainTransport(url, connect_timeout_s) if _is_plain_and_direct(url) else None
+        self._client = client
+        is_plain = _is_plain_and_direct(url) if client is None else url.scheme == "http" and client.proxy is None
+        self._plain = PlainTransport(url, connect_timeout_s) if is_plain else None
         self._httpx: HttpTransport | None = None
         self._loading = asyncio.Lock()
         self._closed = False
@@ -59,11 +71,20 @@ class HttpConnectionPool:
         Raises Unreachable, MeshTimeout (connect timeout), TooLarge, ConfigError (proxy settings), or RemoteError
         (`code` "broken_off" or "bad_answer"). Cancellation closes the connection.
         """
-        return self._request("POST", path, {**_HEADERS, **_validated(headers)} if headers else _HEADERS, body)
+        return self._request(
+            "POST", self._url_of(path), {**_HEADERS, **_validated(headers)} if headers else _HEADERS, body
+        )
+
+    def forward(self, target: str, body: bytes, headers: Mapping[str, str]) -> Awaitable[UpstreamResponse]:
+        """Send another client's POST request, like `post`. target: its exact path and query.
+
+        Any of its headers may be a credential, so none goes to another origin.
+        """
+        return self._request("POST", self.origin + target, _HEADERS, body, _validated(headers))
 
     async def get(self, path: str, headers: Mapping[str, str] | None = None) -> UpstreamResponse:
         """Send a GET request; redirects are not followed. Raises the same errors as `post`."""
-        return await self._request("GET", path, {**_HEADERS, **(headers or {})}, b"")
+        return await self._request("GET", self._url_of(path), {**_HEADERS, **(headers or {})}, b"")
 
     async def is_reachable(self) -> bool:
         """Probe the server with a free request; any status below 500 counts as healthy, as does 501 (no such route)."""
@@ -81,12 +102,17 @@ class HttpConnectionPool:
             if transport is not None:
                 await transport.aclose()
 
-    async def _request(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> UpstreamResponse:
-        url, credentials = f"{self._base}/{path}", self._credentials
-        if self._url.query:
-            url += ("&" if "?" in path else "?") + self._url.query
+    def _url_of(self, path: str) -> str:
+        url = self.origin + path if path.startswith("/") else f"{self._base}/{path}"
+        return url + ("&" if "?" in path else "?") + self._url.query if self._url.query else url
+
+    async def _request(
+        self, method: str, url: str, headers: Mapping[str, str], body: bytes, private: Mapping[str, str] | None = None
+    ) -> UpstreamResponse:
+        credentials = self._credentials if private is None else private
+        fits_plain = private is None or _PLAIN_HEADERS.isdisjoint(private)
         for _ in range(MAX_REDIRECTS + 1):
-            plain = self._plain if url.startswith(self.origin + "/") else None
+            plain = self._plain if fits_plain and url.startswith(self.origin + "/") else None
             transport = plain or self._httpx or await self._load_httpx()
             if self._closed:
                 raise Unreachable(f"{self.origin} is no longer offered here")
@@ -117,14 +143,14 @@ class HttpConnectionPool:
         mark_reached(a_model=False)
         async with self._loading:
             if self._httpx is None:  # importing it and loading certificates would stall the event loop
-                self._httpx = await asyncio.to_thread(_httpx_transport, self._connect_timeout_s)
+                self._httpx = await asyncio.to_thread(_httpx_transport, self._connect_timeout_s, self._client)
             return self._httpx
 
 
-def _httpx_transport(connect_timeout_s: float) -> HttpTransport:
+def _httpx_transport(connect_timeout_s: float, client: ClientSettings | None) -> HttpTransport:
     from meshnode.models.http_client.httpx_transport import HttpxTransport
 
-    return HttpxTransport(connect_timeout_s)
+    return HttpxTransport(connect_timeout_s, client)
 
 
 def _parse(text: str, relative_to: str = "") -> SplitResult | None:
@@ -144,7 +170,7 @@ def _is_same_server(base: SplitResult, target: SplitResult) -> bool:
 
 def _is_plain_and_direct(url: SplitResult) -> bool:
     """Return whether a URL needs neither TLS nor a proxy. A proxy could not reach this host's loopback servers."""
-    if url.scheme != "http":
+    if url.scheme != "http" or "_MESHNODE_JOB_GATEWAY" in os.environ:  # inside a job, only httpx is hooked
         return False
     try:
         address = ip_address(url.hostname or "")

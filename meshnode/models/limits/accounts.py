@@ -32,7 +32,13 @@ _BUDGET = re.compile(r"\$?(\d+(?:\.\d+)?)(?: ?(?:usd|\$))?(?:(?:/| a | per )(\w+
 def accounts_of(call: Call) -> tuple[str, ...]:
     """Return all accounts that a request is charged to."""
     origin = call.origin
-    named = (("user", origin.user), ("program", origin.program), ("run", origin.run), ("node", origin.node))
+    named = (
+        ("user", origin.user),
+        ("program", origin.program),
+        ("run", origin.run),
+        ("node", origin.node),
+        ("run", origin.inner_run),
+    )
     return (f"model {call.model}", *[f"{scope} {name}" for scope, name in named if name])
 
 

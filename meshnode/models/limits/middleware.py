@@ -55,13 +55,14 @@ def with_limits(
     spending: SpendRecords,
     throttle: Throttle | None = None,
     *,
-    requires_price: bool = True,
+    unpriced: str | None = "",
 ) -> Backend:
     """Wrap a backend to enforce the mesh's limits and record spending.
 
-    throttle: the endpoint's concurrency limit. requires_price: reject a request under a budget if its price is unknown.
+    throttle: the endpoint's concurrency limit. unpriced: the error for a request under a budget if its price is
+    unknown; empty for the usual one, and None to allow the request.
     """
-    return _LimitedBackend(backend, name, settings, limits, spending, throttle, requires_price).answer
+    return _LimitedBackend(backend, name, settings, limits, spending, throttle, unpriced).answer
 
 
 class _Admission(msgspec.Struct):
@@ -85,9 +86,9 @@ class _LimitedBackend:
         limits: LimitService,
         spending: SpendRecords,
         throttle: Throttle | None,
-        requires_price: bool,
+        unpriced: str | None,
     ) -> None:
-        self._requires_price = requires_price
+        self._unpriced = unpriced
         self._throttle = throttle
         self._backend = backend
         self._name = name
@@ -180,11 +181,11 @@ class _LimitedBackend:
 
         If the request's cost has no known bound and an account has no free slot for it, return that account instead.
         """
-        if not budgets or (self._price is None and not self._requires_price):
+        if not budgets or (self._price is None and self._unpriced is None):
             return None
         reservations, profile = self._reservations, admission.profile
         if reservations is None:
-            raise InvalidInput(_unpriced(self._name))
+            raise InvalidInput(self._unpriced or _unpriced(self._name))
         if (risk := reservations.risk(profile)) != "none" and self._is_paid:
             left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
             if not reservations.try_acquire(account, risk, profile, left):

@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 import time
 
+from msgspec.structs import replace
+
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
 from meshnode.models.limits.price_list import ListedModel, Rates, RateTable, find_listed
@@ -47,6 +49,8 @@ class Price:
     def of(self, usage: Usage) -> int:
         """Return the cost of this usage in nanodollars."""
         details = usage.details or _NO_DETAILS
+        if details.model and (served := price_of(details.model, ModelSettings(base=self._settings.base))):
+            return served.of(replace(usage, details=replace(details, model="")))
         if details.billed_usd and self.listed is not None and self.listed.provider == "openrouter":
             return round(details.billed_usd * NANO)  # the price depends on the host that it routed to
         rates = self.rates(details.tier, usage.prompt)

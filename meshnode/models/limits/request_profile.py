@@ -61,6 +61,14 @@ class _GeminiConfig(msgspec.Struct, rename="camel"):
     candidate_count: int | None = None
 
 
+class _OutputLimit(msgspec.Struct):
+    """The output limit in the nested options of Bedrock, Ollama or Hugging Face."""
+
+    bedrock: int | None = msgspec.field(default=None, name="maxTokens")
+    num_predict: int | None = None
+    max_new_tokens: int | None = None
+
+
 class _Fields(msgspec.Struct):
     max_tokens: int | None = None
     max_completion_tokens: int | None = None
@@ -80,6 +88,9 @@ class _Fields(msgspec.Struct):
     mcp_servers: Any = None
     context_management: Any = None
     gemini: _GeminiConfig | None = msgspec.field(default=None, name="generationConfig")
+    bedrock: _OutputLimit | None = msgspec.field(default=None, name="inferenceConfig")
+    options: _OutputLimit | None = None
+    parameters: _OutputLimit | None = None
 
 
 _decode = msgspec.json.Decoder(_Fields, strict=False).decode
@@ -132,6 +143,8 @@ def _max_output(form: Form, fields: _Fields) -> int:
         return (fields.gemini and fields.gemini.max_output_tokens) or 0
     if form == "responses":
         return fields.max_output_tokens or 0
+    if form in ("completions", "ollama") and (nested := fields.bedrock or fields.options or fields.parameters):
+        return nested.bedrock or nested.num_predict or nested.max_new_tokens or 0
     newer = fields.max_completion_tokens if form == "chat" else None
     return max(newer or 0, fields.max_tokens or 0)  # servers differ in which of the two they prefer
 

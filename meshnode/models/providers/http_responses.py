@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -80,6 +81,28 @@ async def streamed_response(reply: UpstreamResponse, *, show_usage: bool = True)
         await stream.aclose()
         raise
     return Answer(reply.status, chunks=stream, headers=forwarded_headers(reply.headers))
+
+
+class StreamsWithUsage:
+    """Requests one OpenAI-compatible server's streams with their usage, unless it rejects that option."""
+
+    def __init__(self) -> None:
+        self._reports_usage = True
+
+    async def request(self, call: Call, post: Callable[[dict[str, Any]], Awaitable[UpstreamResponse]]) -> Answer:
+        """Return the `streamed_response`. post: sends the request with these fields changed."""
+        if call.form not in ("chat", "completions") or not self._reports_usage:
+            return await streamed_response(await post({}))
+        given = call.fields.get("stream_options")
+        options = msgspec.json.decode(given) if given is not None else None
+        if options is not None and (not isinstance(options, dict) or options.get("include_usage")):
+            return await streamed_response(await post({}))  # the server reports an invalid value
+        changes = {"stream_options": {**(options or {}), "include_usage": True}}
+        response = await streamed_response(await post(changes), show_usage=False)
+        if response.status in (400, 422) and b"stream_options" in (response.body or b""):
+            self._reports_usage = False
+            return await streamed_response(await post({}))
+        return response
 
 
 async def _read_preamble(stream: ResponseStream, status: StreamStatus) -> None:

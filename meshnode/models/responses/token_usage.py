@@ -71,7 +71,7 @@ def _objects(value: Any) -> list[dict[str, Any]]:
     return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
 
 
-def _count(counters: dict[str, Any], *names: str) -> int:
+def count_of(counters: dict[str, Any], *names: str) -> int:
     """Return the first of these counters that is positive, or 0."""
     for name in names:
         if name in counters and isinstance(value := counters[name], _NUMBER) and 0 < value < _MAX_COUNT:
@@ -89,30 +89,30 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
     if not counters or payload.status in ("queued", "in_progress"):
         return None
     if counters.keys() <= _PLAIN_COUNTERS and payload.service_tier is None and payload.output is None:
-        prompt, completion = _totals(counters, _count(counters, "prompt_tokens"))
+        prompt, completion = _totals(counters, count_of(counters, "prompt_tokens"))
         return Usage(prompt, completion) if prompt or completion else None
     inputs = _object(counters.get("prompt_tokens_details") or counters.get("input_tokens_details"))
     outputs = _object(counters.get("completion_tokens_details") or counters.get("output_tokens_details"))
-    read, written = _count(counters, "cache_read_input_tokens"), _count(counters, "cache_creation_input_tokens")
+    read, written = count_of(counters, "cache_read_input_tokens"), count_of(counters, "cache_creation_input_tokens")
     # Proxies put Anthropic's cache counters beside a `prompt_tokens` that already includes them.
-    prompt = _count(counters, "prompt_tokens") or _count(counters, "input_tokens") + read + written
+    prompt = count_of(counters, "prompt_tokens") or count_of(counters, "input_tokens") + read + written
     prompt, completion = _totals(counters, prompt)
     cached = (
         read
-        or _count(inputs, "cached_tokens")
-        or _count(counters, "prompt_cache_hit_tokens", "num_cached_tokens", "cached_tokens")
+        or count_of(inputs, "cached_tokens")
+        or count_of(counters, "prompt_cache_hit_tokens", "num_cached_tokens", "cached_tokens")
     )
     lifetimes = _object(counters.get("cache_creation") or inputs.get("cache_creation_token_details"))
     details = UsageDetails(
-        written=written or _count(inputs, "cache_write_tokens", "cache_creation_tokens"),
-        written_1h=_count(lifetimes, "ephemeral_1h_input_tokens"),
-        web_searches=_count(_object(counters.get("server_tool_use")), "web_search_requests"),
+        written=written or count_of(inputs, "cache_write_tokens", "cache_creation_tokens"),
+        written_1h=count_of(lifetimes, "ephemeral_1h_input_tokens"),
+        web_searches=count_of(_object(counters.get("server_tool_use")), "web_search_requests"),
         tier="fast" if counters.get("speed") == "fast" else _tier(payload.service_tier or counters.get("service_tier")),
         us_only=counters.get("inference_geo") == "us",
     )
     for side, counts in (("input", inputs), ("output", outputs)):
         for modality in _MODALITIES if counts else ():
-            if tokens := _count(counts, f"{modality}_tokens"):
+            if tokens := count_of(counts, f"{modality}_tokens"):
                 details.media[f"{side}_{modality}"] = tokens
     if isinstance(cost := counters.get("cost"), int | float) and 0 < cost < 1e6 and not counters.get("is_byok"):
         details.billed_usd = cost
@@ -129,7 +129,7 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
 
 def _totals(counters: dict[str, Any], prompt: int) -> tuple[int, int]:
     """Return the prompt and completion tokens, reconciled with the total."""
-    completion, total = _count(counters, "completion_tokens", "output_tokens"), _count(counters, "total_tokens")
+    completion, total = count_of(counters, "completion_tokens", "output_tokens"), count_of(counters, "total_tokens")
     if prompt:
         return prompt, max(completion, total - prompt)  # Gemini and xAI count reasoning in the total only
     return max(0, total - completion), completion
@@ -152,8 +152,8 @@ def _gemini_searches(payload: _Payload) -> int:
 
 
 def _gemini_usage(counters: dict[str, Any], searches: int) -> Usage | None:
-    prompt = _count(counters, "promptTokenCount") + _count(counters, "toolUsePromptTokenCount")
-    completion = _count(counters, "candidatesTokenCount") + _count(counters, "thoughtsTokenCount")
+    prompt = count_of(counters, "promptTokenCount") + count_of(counters, "toolUsePromptTokenCount")
+    completion = count_of(counters, "candidatesTokenCount") + count_of(counters, "thoughtsTokenCount")
     if not (prompt or completion):
         return None
     details = UsageDetails(
@@ -162,8 +162,8 @@ def _gemini_usage(counters: dict[str, Any], searches: int) -> Usage | None:
     for side, field in (("input", "prompt"), ("cached", "cache"), ("output", "candidates")):
         for one in _objects(counters.get(f"{field}TokensDetails")):
             if (modality := str(one.get("modality")).lower()) in _MODALITIES:
-                details.media[f"{side}_{modality}"] = _count(one, "tokenCount")
-    cached = _count(counters, "cachedContentTokenCount")
+                details.media[f"{side}_{modality}"] = count_of(one, "tokenCount")
+    cached = count_of(counters, "cachedContentTokenCount")
     return Usage(prompt, completion, cached, details=None if details == _NO_DETAILS else details)
 
 

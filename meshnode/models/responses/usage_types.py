@@ -18,6 +18,7 @@ class UsageDetails(msgspec.Struct, omit_defaults=True):
     billed_usd: float = 0.0  # the cost that the server states
     steps: list[tuple[str, Usage]] = []  # inference outside the totals, with its model if that differs
     response_id: str = ""
+    model: str = ""  # the listed model that responded, if the request named an alias
 
 
 class Usage(msgspec.Struct, array_like=True):

@@ -128,6 +128,7 @@ class ServerPool:
             failed=stats.failed,
             upstream=combined_upstream(offers),
             servers=len(offers),
+            is_self_hosted=all(offer.is_self_hosted for offer in offers),
             servers_failing=sum(offer.state == "failing" for offer in offers),
         )
 

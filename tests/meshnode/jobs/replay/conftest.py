@@ -46,12 +46,15 @@ class Job:
     def __init__(self, node: meshnode.Node, server: Stub, proxy: Stub, store: LocalStore, folder: Path) -> None:
         self.node, self.server, self.store, self.folder = node, server, store, folder
         self.proxy, self.number = proxy, 0
+        self.options = {}  # of the next attempts
 
     def attempt(self, **secrets: str) -> AbstractAsyncContextManager[AttemptGateway]:
         self.number, self.secrets = self.number + 1, secrets
         record = RunRecord(RUN, RunSpec("job", "tune.py", "", 0), (Copy("a", "a"),), "a", epoch=self.number)
         writer = CopyWriter(self.node.mesh, self.store, None, record)
-        attempt = Attempt(run_id=RUN, number=self.number, seed=7, secrets=secrets, store=self.store, writer=writer)
+        attempt = Attempt(
+            run_id=RUN, number=self.number, seed=7, secrets=secrets, store=self.store, writer=writer, **self.options
+        )
         return attempt_gateway.open_attempt_gateway(self.node.models, self.node.mesh, attempt)
 
     async def rows(self) -> list[StoredRow]:
@@ -88,7 +91,7 @@ def seeded(seed: int) -> Mapping[str, str]:
 
 async def chat(gateway: AttemptGateway, text: str = "hi", caller: str = "", **fields: Any) -> httpx.Response:
     variables = gateway.environment
-    headers = {"authorization": f"Bearer {variables['OPENAI_API_KEY']}", "x-meshnode-caller": caller}
+    headers = {"authorization": f"Bearer {variables.get('OPENAI_API_KEY', 'its-own')}", "x-meshnode-caller": caller}
     body = {"model": "small", "messages": [{"role": "user", "content": text}], **fields}
     async with httpx.AsyncClient(verify=False, timeout=60, trust_env=False) as client:
         return await client.post(f"{variables['OPENAI_BASE_URL']}/chat/completions", json=body, headers=headers)

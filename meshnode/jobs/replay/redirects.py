@@ -1,0 +1,181 @@
+"""Decides where a request goes that the hooks in a job's Python have redirected to its gateway.
+
+| its URL | destination |
+|---|---|
+| a vendor's own, with the attempt's key in place of a real one | the mesh's model of that vendor |
+| on loopback, with no server there but the mesh's own | the mesh's self-hosted model of that name |
+| any other | that URL, with the script's own credential |
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import parse_qsl, urlencode, urlsplit
+
+import msgspec
+
+from meshnode.core.config.vendors import VENDORS
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput, Unreachable
+from meshnode.jobs.replay.named_servers import NamedCall
+from meshnode.jobs.startup._meshnode_apis import ModelRequest, recognize
+from meshnode.jobs.startup._meshnode_redirect import is_loopback
+from meshnode.models.http_client.client_settings import ClientSettings
+from meshnode.models.json_bodies import fields_of, with_fields
+from meshnode.models.request_types import PATHS, Call
+from meshnode.models.service import Models
+
+_VENDOR_HOSTS = {
+    "api.openai.com": "",
+    "api.anthropic.com": "",
+    "generativelanguage.googleapis.com": "",
+    "api.together.xyz": "together_ai/",
+    **{urlsplit(one.compatible_base).netloc: f"{one.name}/" for one in VENDORS.values() if one.compatible_base},
+}
+_FORMAT_HEADERS = ("anthropic-version", "anthropic-beta", "openai-beta")
+_CONNECTION_HEADERS = frozenset(
+    {
+        "connection",
+        "keep-alive",
+        "te",
+        "upgrade",
+        "expect",
+        "transfer-encoding",
+        "content-length",
+        "proxy-authorization",
+    }
+)
+_SIGNATURE = re.compile(r"signature|digest|sha256|md5", re.I)
+_SECRET_PARAMETER = re.compile(r"key|token|sig|secret|auth|credential|password|^code$|^x-amz-", re.I)
+_NO_KEY = "no-key-was-given-to-this-job"
+
+
+class Target(msgspec.Struct, frozen=True):
+    """The content of `x-meshnode-target`. is_vacant: the URL is on loopback, and nothing listens there."""
+
+    url: str
+    is_vacant: bool = False
+    client: ClientSettings = ClientSettings()
+
+    @classmethod
+    def parse(cls, header: bytes) -> Target:
+        """Raises InvalidInput."""
+        try:
+            target = msgspec.json.decode(header, type=cls)
+            parts = urlsplit(target.url)
+            if (
+                parts.scheme in ("http", "https")
+                and parts.hostname
+                and parts.port != 0
+                and " " not in target.url
+                and target.url.isprintable()
+            ):
+                return target
+        except (*UNDECODABLE, ValueError):
+            pass
+        raise InvalidInput("this route is for the hooks in the job's Python; use OPENAI_BASE_URL")
+
+    @property
+    def identity(self) -> str:
+        """The URL without its credentials, which may differ between attempts."""
+        parts = urlsplit(self.url)
+        query = [pair for pair in parse_qsl(parts.query) if not _SECRET_PARAMETER.search(pair[0])]
+        return parts._replace(netloc=parts.netloc.rpartition("@")[2], query=urlencode(query)).geturl()
+
+
+class Redirects:
+    """Turns redirected requests into calls. address, key: the gateway's."""
+
+    def __init__(self, models: Models, address: str, key: str) -> None:
+        self._address = address
+        self._models = models
+        self._key = key
+        self._self_hosted: set[str] = set()
+
+    def self_hosted(self) -> set[str]:
+        """Return the names of the mesh's self-hosted models, including those whose hosts have since gone down."""
+        self._self_hosted |= {offer.model for _, offer in self._models.offers() if offer.is_self_hosted}
+        return self._self_hosted
+
+    def self_hosted_name(self, model: str) -> str | None:
+        """Return the mesh's name for a self-hosted model. As in Ollama, a name without a tag means `:latest`."""
+        names = (model, model.removesuffix(":latest"), f"{model}:latest")
+        offered = self._self_hosted if model in self._self_hosted else self.self_hosted()
+        return next((name for name in names if name in offered), None)
+
+    def call_for(self, target: Target, headers: Mapping[str, str], body: bytes) -> Call:
+        """Return a request for a model of the mesh, or a NamedCall. Raises InvalidInput or Unreachable."""
+        url = urlsplit(target.url)
+        if (request := recognize(target.url, url.path, body)) is None:
+            raise InvalidInput("this route takes only model requests; send others to their own server")
+        lacks_key = self._key in target.url or any(self._key in value for value in headers.values())
+        if lacks_key and url.scheme == "https" and (prefix := _VENDOR_HOSTS.get(url.netloc)) is not None:
+            call = _mesh_call(request, prefix + request.model, url.path, headers, body)
+        elif is_loopback(url.hostname or "") and (name := self._local_model(target, request.model)) is not None:
+            call = _mesh_call(request, name, url.path, headers, body)
+        else:
+            call = None
+        if call is None and target.is_vacant:
+            names = ", ".join(sorted(self.self_hosted())[:20]) or "none"
+            raise Unreachable(
+                f"nothing listens at {url.netloc} on the job's host, and the mesh has no self-hosted model "
+                f"{request.model!r} for this API (it has: {names}); offer it on any host"
+            )
+        return call or self._named_call(target, request, headers, body, lacks_key=lacks_key)
+
+    def _local_model(self, target: Target, model: str) -> str | None:
+        if target.is_vacant:
+            return self.self_hosted_name(model)
+        port = urlsplit(target.url).port
+        for name in (model, model.removesuffix(":latest"), f"{model}:latest"):
+            if (own := self._models.own.get(name)) is not None and own.offer().is_self_hosted:
+                servers = [one for one in own.settings.servers() if one.model in (None, model, name)]
+                bases = [urlsplit(one.base or "") for one in servers]
+                if any(base.port == port and is_loopback(base.hostname or "") for base in bases):
+                    return name
+        return None
+
+    def _named_call(
+        self, target: Target, request: ModelRequest, headers: Mapping[str, str], body: bytes, *, lacks_key: bool
+    ) -> NamedCall:
+        url, authorization = urlsplit(target.url), headers.get("authorization", "").lower()
+        dropped = set(_CONNECTION_HEADERS)
+        if "accept-encoding" not in authorization:  # unless it is signed, since the gateway reads the response
+            dropped.add("accept-encoding")
+        if headers.get("host") in (url.netloc.rpartition("@")[2], self._address):
+            dropped.add("host")
+        passed = {
+            name: value.replace(self._key, _NO_KEY)
+            for name, value in headers.items()
+            if name not in dropped and not name.startswith("x-meshnode-")
+        }
+        has_plain_key = authorization.partition(" ")[0] in ("", "bearer", "basic")
+        form: Any = request.api.form
+        return NamedCall(
+            request.model or url.netloc.rpartition("@")[2],
+            form,
+            body,
+            request.stream,
+            passed,
+            url=target.url.replace(self._key, _NO_KEY),
+            family=request.api.family,
+            client=target.client,
+            is_signed=not has_plain_key or _SIGNATURE.search(" ".join([*passed, url.query])) is not None,
+            lacks_key=lacks_key,
+        )
+
+
+def _mesh_call(request: ModelRequest, model: str, path: str, headers: Mapping[str, str], body: bytes) -> Call | None:
+    """Return the request for a model of the mesh, or None if the mesh has no such format."""
+    form: Any = request.api.form
+    if request.api.family == "ollama":
+        form, body = "ollama", with_fields(body, {"route": path.rstrip("/").rpartition("/")[2]})
+    elif request.api.family == "gemini":
+        method = re.split(":|%3A", path)[-1]
+        form, body = "gemini", with_fields(body, {"model": model, "method": method, "stream": request.stream})
+    elif request.api.family not in ("openai", "anthropic") or form not in PATHS or "model" not in fields_of(body):
+        return None
+    passed = {name: headers[name] for name in _FORMAT_HEADERS if name in headers}
+    return Call(model, form, body, request.stream, passed, cache_control=headers.get("cache-control", ""))

@@ -1,0 +1,122 @@
+"""Decides which HTTP requests go to the job's gateway instead of their own server.
+
+A redirected request keeps its method, headers and body. The header `x-meshnode-target` adds its URL, and how its client
+would have connected, so that the gateway can send it on in the same way.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import ipaddress
+import json
+import os
+import re
+import socket
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+if __package__:  # the node imports the constants
+    from meshnode.jobs.startup._meshnode_apis import may_be_model_path, recognize
+else:
+    from _meshnode_apis import may_be_model_path, recognize  # type: ignore[import-not-found,no-redef] # top-level
+
+GATEWAY_VARIABLE = "_MESHNODE_JOB_GATEWAY"  # its URL, ending in the attempt's key
+DIRECT_VARIABLE = "_MESHNODE_JOB_DIRECT"
+ROUTE = "to"
+TARGET_HEADER = "x-meshnode-target"
+RUN_HEADER = "x-meshnode-run"
+UNREACHABLE_HEADER = "x-meshnode-unreachable"  # in a response: the client must raise its connection error
+#: Ollama's routes that describe its models. Clients call them before their first request.
+_OLLAMA_CATALOG = re.compile(r"/api/(?:tags|show|version|ps|pull)$")
+_OLLAMA_PORT = 11434
+_PROBE_S = 0.2
+
+GATEWAY = os.environ.get(GATEWAY_VARIABLE, "")
+_GATEWAY_ORIGIN = GATEWAY.rpartition("/")[0] + "/"
+_DIRECT = os.environ.get(DIRECT_VARIABLE, "").split()
+_listening: set[tuple[str, int]] = set()
+#: The run within the job, such as an evaluation, whose own budget applies to the current request.
+inner_run: contextvars.ContextVar[str] = contextvars.ContextVar("meshnode_inner_run", default="")
+
+
+class Redirect(NamedTuple):
+    """The URL to use, and the headers to add."""
+
+    url: str
+    headers: dict[str, str]
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host name means this machine."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host == "localhost" or host.endswith(".localhost")
+    return address.is_loopback or address.is_unspecified
+
+
+def is_direct(url: str, exempt: Collection[str]) -> bool:
+    """Return whether `--direct` exempts a URL's server: by its name, a parent domain, or its name and port."""
+    parts = urlsplit(url)
+    host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+    names = (host, *(("localhost", "127.0.0.1") if is_loopback(host) else ()))
+    return any(
+        one in (name, f"{name}:{port}") or name.endswith(f".{one}") for one in map(str.lower, exempt) for name in names
+    )
+
+
+def is_candidate(method: str, url: str, content_type: str) -> bool:
+    """Return whether `redirect` must see a request, which needs its whole body."""
+    if not GATEWAY or not url.startswith(("http://", "https://")) or content_type.startswith("multipart/"):
+        return False
+    try:
+        if url.startswith(_GATEWAY_ORIGIN):
+            return method.upper() == "POST" and url != f"{GATEWAY}/{ROUTE}"
+        path = urlsplit(url).path
+        is_model_route = method.upper() == "POST" and may_be_model_path(path)
+        if is_model_route and not path.strip("/"):  # do not read every upload to a root
+            is_model_route = "json" in content_type
+        return (is_model_route or is_catalog(url)) and not is_direct(url, _DIRECT)
+    except ValueError:  # the client reports the invalid URL
+        return False
+
+
+def redirect(url: str, body: bytes, connection: Callable[[], dict[str, Any]]) -> Redirect | None:
+    """Return where to send a candidate, or None to leave it alone. connection: returns the client's settings."""
+    from _meshnode_callers import labels  # type: ignore[import-not-found] # top-level in a job
+
+    run = {RUN_HEADER: inner_run.get()} if inner_run.get() else {}
+    if url.startswith(_GATEWAY_ORIGIN):
+        return Redirect(url, {**labels(body), **run})
+    parts = urlsplit(url)
+    is_model = recognize(url, parts.path, body) is not None
+    if not (is_model or is_catalog(url)):
+        return None
+    host = parts.hostname or ""
+    is_vacant = is_loopback(host) and not _is_listening(host, parts.port or (443 if parts.scheme == "https" else 80))
+    if not (is_model or is_vacant):
+        return None
+    target = {"url": url, "is_vacant": is_vacant, "client": connection()}
+    headers = {**(labels(body) if is_model else {}), **run, TARGET_HEADER: json.dumps(target)}
+    return Redirect(f"{GATEWAY}/{ROUTE}", headers)
+
+
+def is_catalog(url: str) -> bool:
+    """Return whether a URL asks a local Ollama about itself or its models."""
+    parts = urlsplit(url)
+    is_usual_port = parts.port == _OLLAMA_PORT and parts.path in ("", "/", "/v1/models")
+    return bool(is_usual_port or _OLLAMA_CATALOG.match(parts.path)) and is_loopback(parts.hostname or "")
+
+
+def _is_listening(host: str, port: int) -> bool:
+    """Return whether a local server is, or ever was, at this address. If it dies, no other model takes its place."""
+    if (host, port) not in _listening:
+        try:
+            socket.create_connection((host, port), _PROBE_S).close()
+        except socket.timeout:  # noqa: UP041 - not yet an alias in Python 3.8
+            pass  # its backlog is full
+        except OSError:
+            return False
+        _listening.add((host, port))
+    return True
