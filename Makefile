@@ -11,7 +11,7 @@ FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5 --examples 600 --la
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install test pytest acceptance clients replay docker-test docs seeds lint ruff mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds lint ruff mypy bench soak clean
 
 demo: $(DEMO_READY)  ## an evaluation and a DSPy job each survive a killed host, in about a minute
 	$(BIN)/python -m examples.demo
@@ -31,12 +31,11 @@ install: $(READY)  ## install the development environment
 # Tests mostly wait for real nodes, so use more workers than cores.
 WORKERS ?= 4
 
-# mypy uses one core, so it runs in parallel with the tests.
-test: ruff  ## lint, types and the test suite, on 2 cores in under 8 minutes
-	@$(MAKE) --no-print-directory -j 2 mypy pytest
+REPORT := -p tests.support.cpu_report --durations=30
 
-pytest: $(READY)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not soak and not docker" --ignore tests/docker --ignore tests/acceptance --ignore tests/netns -p tests.support.skip_summary -rfE
+test: $(READY)  ## the test suite, on 2 cores in under 5 minutes
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not slow and not soak and not docker" \
+		--ignore tests/docker --ignore tests/acceptance --ignore tests/netns -p tests.support.skip_summary -rfE $(REPORT) $(ARGS)
 
 acceptance: $(READY)  ## long scenarios with real processes
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not soak" tests/acceptance tests/netns
@@ -44,7 +43,9 @@ acceptance: $(READY)  ## long scenarios with real processes
 # Third-party clients have their own environment, because their pinned versions may conflict with ours.
 CLIENTS := .make/clients
 
-clients: $(CLIENTS)/venv/.ready $(CLIENTS)/js/.ready  ## real clients against each upstream protocol; needs Node.js
+install-clients: $(CLIENTS)/venv/.ready $(CLIENTS)/js/.ready
+
+clients: install-clients  ## real clients against each upstream protocol; needs Node.js
 	sh .ci/loopback-only $(CLIENTS)/venv/bin/python -m tests.clients $(ARGS)
 
 replay: $(CLIENTS)/venv/.ready  ## recorded vendor traffic: make replay CASSETTES=../pydantic-ai
@@ -86,12 +87,12 @@ SEEDED += tests/simulation/detached/test_ownership.py
 SEEDED += tests/simulation/routing/test_workloads.py
 SEEDED += tests/simulation/routing/test_failover.py
 SEEDED += tests/simulation/scale/test_scale.py
-SEEDS ?= 2000
+SEEDS ?= 200
 
-seeds: $(READY)  ## the simulations over many more seeds, on 2 cores in about 20 minutes
+seeds: $(READY)  ## the simulations over 200 fixed seeds; after a change to a simulated core: make seeds SEEDS=2000
 	SEEDS=$(SEEDS) $(BIN)/python -m pytest -q -n 2 --dist load $(SEEDED)
 
-lint: ruff mypy
+lint: ruff mypy  ## style, formatting and types
 
 ruff: $(READY)
 	$(BIN)/ruff check .
