@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, settings
 
 from channels.rng import chance
 from meshnode.core.logs import log_as_a_library
-from tests.support import private_network
+from tests.support import forked_workers, private_network
 from tests.support.node_logs import NODE_LOGS
 from tests.support.redis_server import RedisServer, need_redis
 
@@ -68,13 +68,17 @@ log_as_a_library()
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+forked_workers.install()
 
+#: The folders whose nodes fork their workers from a server, to save the imports. All others start them as users' do.
+FORKING = ("tests/meshnode/", "tests/examples/", "tests/docs/", "tests/compatibility/")
 #: The folders whose tests start nodes as processes.
 MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
 #: The tests that import the provider SDKs (tests/support/lazy.py) share a worker for the same reason.
 GATEWAY = "tests/meshnode/gateway/"
+OTHER_SDK_USERS = ("tests/meshnode/models/test_two_hosts.py", "tests/meshnode/models/translation/test_streams.py")
 #: Directories with few but slow tests. They start first to avoid a long tail; the rest are ordered by test count, as
 #: xdist does by default.
 LONG = (
@@ -93,6 +97,8 @@ LONG = (
 
 def unit_of(nodeid: str) -> str:
     """Return the scheduling unit of a test under `--dist loadfile`."""
+    if nodeid.startswith(OTHER_SDK_USERS):
+        return GATEWAY
     return next((folder for folder in (DSPY, GATEWAY) if nodeid.startswith(folder)), nodeid.partition("::")[0])
 
 
@@ -153,6 +159,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return long, -sizes[unit_of(item.nodeid)] if long == len(LONG) else 0
 
     items.sort(key=sort_key)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Choose how workers start. A fixture would be too late for the nodes that a module shares."""
+    if item.nodeid.startswith(FORKING) and not item.get_closest_marker("real_workers") and forked_workers.works_here():
+        os.environ[forked_workers.VARIABLE] = forked_workers.address()
+    else:
+        os.environ.pop(forked_workers.VARIABLE, None)
 
 
 @pytest.fixture(autouse=True)

@@ -29,6 +29,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn, Protocol
 
+from tests.support import forked_workers
 from tests.support.node_logs import NODE_LOGS
 
 ROOT = Path(__file__).parents[2]
@@ -229,6 +230,9 @@ def _set_up_child(request: dict[str, Any], out: int, err: int) -> None:
     for descriptor, target_fd in ((out, 1), (err, 2)):
         os.dup2(descriptor, target_fd)
         os.close(descriptor)
+    # The server's streams remember whether their former files could seek.
+    sys.stdout = sys.__stdout__ = os.fdopen(1, "w", -1, sys.stdout.encoding, sys.stdout.errors, closefd=False)
+    sys.stderr = sys.__stderr__ = os.fdopen(2, "w", 1, sys.stderr.encoding, sys.stderr.errors, closefd=False)
     if request["namespace"] is not None:
         with Path("/run/netns", request["namespace"]).open() as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):
@@ -275,6 +279,7 @@ def _run() -> NoReturn:
 if __name__ == "__main__":
     gc.disable()
     _import_all()
+    forked_workers.install()
     gc.enable()
     gc.freeze()  # keep the children's GC from scanning the imports
     if serve(socket.socket(fileno=int(sys.argv[1]))) is not None:

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.support.commands import COMMANDS
-from tests.support.waiting import TURNS_S
+from tests.support.commands import COMMANDS, Command
+from tests.support.waiting import PROCESSES_S, TURNS_S, until
 
 
 @dataclass(frozen=True)
@@ -37,17 +37,43 @@ class Outcome:
 
 
 @dataclass(frozen=True)
+class Forked:
+    """A forked command with the interface of `asyncio.subprocess.Process`."""
+
+    command: Command
+    stdout: asyncio.StreamReader
+    stderr: asyncio.StreamReader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.command, name)
+
+    async def wait(self) -> int:
+        await until(lambda: self.command.returncode is not None, "the command to exit", PROCESSES_S)
+        return self.command.wait()
+
+    async def communicate(self) -> tuple[bytes, bytes]:
+        out, err, _ = await asyncio.gather(self.stdout.read(), self.stderr.read(), self.wait())
+        return out, err
+
+
+async def _reader(descriptor: int) -> asyncio.StreamReader:
+    reader, pipe = asyncio.StreamReader(), os.fdopen(descriptor, "rb", 0)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), pipe)
+    return reader
+
+
+@dataclass(frozen=True)
 class CommandLine:
     """Runs commands in `directory`, which also holds the registry. `close` kills leftover processes."""
 
     directory: Path
-    started: list[asyncio.subprocess.Process] = field(default_factory=list)
+    started: list[Forked | asyncio.subprocess.Process] = field(default_factory=list)
 
     async def close(self) -> None:
         for process in self.started:
             if process.returncode is None:
                 process.kill()
-                await process.communicate()
+            await process.communicate()
 
     @property
     def environment(self) -> dict[str, str]:
@@ -61,7 +87,19 @@ class CommandLine:
             "COLUMNS": "200",
         }
 
-    async def start(self, *arguments: str, **environment: str) -> asyncio.subprocess.Process:
+    async def start(self, *arguments: str, **environment: str) -> Forked:
+        """Start a command in a process with preloaded imports."""
+        (out, child_out), (err, child_err) = os.pipe(), os.pipe()
+        with open(child_out, "wb") as stdout, open(child_err, "wb") as stderr:  # noqa: ASYNC230 - pipes
+            env = {**self.environment, **environment}
+            start = partial(COMMANDS.start, *arguments, out=stdout, err=stderr, env=env, cwd=self.directory)
+            command = await asyncio.to_thread(start)
+        process = Forked(command, await _reader(out), await _reader(err))
+        self.started.append(process)
+        return process
+
+    async def start_interpreter(self, *arguments: str, **environment: str) -> asyncio.subprocess.Process:
+        """Start a command as a user does, which costs about a second of imports."""
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "meshnode", *arguments),
             cwd=self.directory,

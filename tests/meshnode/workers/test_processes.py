@@ -31,6 +31,8 @@ from tests.meshnode.workers.conftest import LIMITS, answer, task
 from tests.meshnode.workers.crowd import app
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.real_workers
+
 ROOT = Path(__file__).parents[3]
 
 
