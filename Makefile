@@ -29,16 +29,18 @@ llm: $(DEMO_READY)  ## llama.cpp and SmolLM2, over 1 GB; once installed, the dem
 install: $(READY)  ## install the development environment
 
 # Tests mostly wait for real nodes, so use more workers than cores.
-WORKERS ?= 4
-
-REPORT := -p tests.support.cpu_report --durations=30
+WORKERS ?= 6
+PYTEST := $(BIN)/python -m pytest --dist loadfile -p tests.support.cpu_report --durations=30
+# This test runs mypy, which takes over a minute unless `make mypy` has filled its cache.
+DOCS_TYPES := tests/docs/test_python.py::test_python_in_the_docs_type_checks
+SUITE := --ignore tests/docker --ignore tests/acceptance --ignore tests/netns --deselect $(DOCS_TYPES)
 
 test: $(READY)  ## the test suite, on 2 cores in under 5 minutes
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not slow and not soak and not docker" \
-		--ignore tests/docker --ignore tests/acceptance --ignore tests/netns -p tests.support.skip_summary -rfE $(REPORT) $(ARGS)
+	$(PYTEST) -n $(WORKERS) -m "not slow and not soak and not docker" $(SUITE) -p tests.support.skip_summary -rfE $(ARGS)
 
-acceptance: $(READY)  ## long scenarios with real processes
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not soak" tests/acceptance tests/netns
+acceptance: $(READY)  ## the tests marked slow, and long scenarios with real processes
+	$(PYTEST) -n 3 -m "slow and not soak and not docker" $(SUITE)
+	$(PYTEST) -n 2 -m "not soak" tests/acceptance tests/netns
 
 # Third-party clients have their own environment, because their pinned versions may conflict with ours.
 CLIENTS := .make/clients
@@ -100,6 +102,7 @@ ruff: $(READY)
 
 mypy: $(READY)
 	$(BIN)/mypy
+	$(BIN)/python -m pytest -q --timeout 900 $(DOCS_TYPES)
 
 bench: $(READY) .make/peers/.ready  ## benchmarks, each with a baseline measured in the same run
 	$(INSTALL) -e '.[bench]'
@@ -127,4 +130,5 @@ $(DEMO_READY): pyproject.toml .ci/venv .ci/install.py
 
 $(READY): pyproject.toml .ci/venv .ci/install.py
 	$(INSTALL) -e '.[dev,dspy,llama,postgres,redis]'
+	$(BIN)/python .ci/precompile.py
 	@touch $@ $(DEMO_READY)

@@ -84,6 +84,7 @@ OTHER_SDK_USERS = ("tests/meshnode/models/test_two_hosts.py", "tests/meshnode/mo
 LONG = (
     DSPY,
     GATEWAY,
+    "tests/acceptance/test_replay.py",
     "tests/meshnode/optimization/demos/",
     "tests/compatibility/",
     "tests/netns/",
@@ -146,7 +147,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    sweeps = set()
+    for item in items:
+        if item.get_closest_marker("sweep"):
+            if (function := item.nodeid.partition("[")[0]) in sweeps:
+                item.add_marker(pytest.mark.slow)
+            sweeps.add(function)
     for item in items:  # a generous timeout; each wait also has its own deadline
         if MULTI_PROCESS & set(item.path.parts) and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(600))

@@ -15,6 +15,7 @@ IN_FLIGHT, ROUNDS = 8, 20
 
 
 @pytest.mark.parametrize(("callers", "called"), [(2, 6), (6, 2)])
+@pytest.mark.sweep
 async def test_inbound_and_outbound_peers_are_read_fairly(callers: int, called: int) -> None:
     order: list[str] = []
 

@@ -60,6 +60,7 @@ class Mesh:
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.sweep
 async def test_a_released_node_receives_revocations_on_joining_and_has_them_after_its_upgrade(tmp_path, release):
     ca, key_file, lost = new_authority(), tmp_path / "mesh.key", "0" * 32
     save_keys(key_file, KeyFile((make_key(),), authority=ca.public_key))

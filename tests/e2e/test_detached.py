@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 import meshnode
 from tests.e2e.conftest import Cluster
 
 
+@pytest.mark.slow
 def test_detached_commands_give_the_results_of_attached_ones(cluster: Cluster, tmp_path: Path) -> None:
     data = tmp_path / "dev.jsonl"
     data.write_text("".join(json.dumps({"text": text, "answer": "ba"}) + "\n" for text in ("ab", "bad", "c")))

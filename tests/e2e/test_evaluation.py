@@ -10,6 +10,8 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import meshnode
 from tests.e2e.conftest import Cluster, RunningNode
 from tests.support.waiting import wait_until
@@ -75,6 +77,7 @@ async def test_killing_a_node_mid_run_loses_no_example(cluster: Cluster) -> None
     assert [row.prediction["answer"] for row in result.results] == [row["text"][::-1] for row in examples(300)]
 
 
+@pytest.mark.slow
 async def test_a_worker_killed_in_mid_run_loses_nothing(cluster: Cluster) -> None:
     [founder] = cluster.start_many(1, "--workers", "2")
     killed: set[int] = set()

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import pytest
 
 from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.meshnode.models.stub import Stub, completion
@@ -18,6 +19,7 @@ LIMIT = 20
 CALLS = 60  # from all nodes at once
 
 
+@pytest.mark.slow
 async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     arrived: list[float] = []
 

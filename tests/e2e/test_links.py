@@ -55,6 +55,7 @@ def ends(nodes: list[Node]) -> dict[str, int]:
     return counted
 
 
+@pytest.mark.slow
 async def test_idle_mesh_keeps_few_links_and_closes_unused_ones(nodes: list[Node]) -> None:
     def all_alive() -> bool:
         return all(sum(one.state == "alive" for one in node.members()) == NODES for node in nodes)

@@ -9,6 +9,8 @@ import subprocess
 import sys
 from itertools import pairwise
 
+import pytest
+
 import meshnode
 from tests.e2e.conftest import PATIENCE_S, Cluster
 
@@ -35,6 +37,7 @@ def begin(command: list[str], cluster: Cluster) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, *command], stdout=subprocess.PIPE, text=True, env=cluster.environment)
 
 
+@pytest.mark.slow
 async def test_paused_watcher_and_cli_report_missed_changes(cluster: Cluster) -> None:
     node = cluster.start("node-1", app=None, arguments=("--workers", "0"))
     config = meshnode.Config(name="writer", seeds=[node.seed], port=0, role="client", http=False, leave_timeout_s=0.1)

@@ -119,6 +119,7 @@ class Clients:
 
 
 @pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.slow
 async def test_histories_are_linearizable_under_kill_and_pause(cluster: Cluster, count: int) -> None:
     mesh = RestartableCluster(cluster, count)
     seeds = await asyncio.to_thread(mesh.start)
@@ -196,6 +197,7 @@ async def test_a_watcher_on_another_node_misses_and_repeats_nothing_when_the_lea
     assert [change.before for change in seen[1:]] == [change.version for change in seen[:-1]]
 
 
+@pytest.mark.slow
 async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_are_killed(cluster: Cluster) -> None:
     """Concurrent writes are batched into one log entry but remain separate operations."""
     mesh = RestartableCluster(cluster, 3)

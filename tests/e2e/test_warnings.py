@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.conftest import Cluster
 
 APP = "tests.meshnode.workers.plain_python:app"
 VARIABLE, GENERATOR, BUDGET = "module-level variable `bookings`", "random generator", "the budget cannot cover"
 
 
+@pytest.mark.slow
 def test_commands_print_each_warning_once(cluster: Cluster, tmp_path: Path) -> None:
     # The check only reads the program's code. Should a row run, its request stays on this machine.
     cluster.environment |= {"OPENAI_API_KEY": "", "OPENAI_BASE_URL": "invalid:"}

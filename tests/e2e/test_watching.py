@@ -11,6 +11,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.support.waiting import wait_until
 
@@ -25,6 +27,7 @@ def tapping(cluster: Cluster, *arguments: str) -> Iterator[subprocess.Popen[str]
             process.kill()
 
 
+@pytest.mark.slow
 def test_tap_and_top_show_the_whole_mesh_from_one_node(cluster: Cluster) -> None:
     cluster.start_many(2, "--workers", "0")
     arguments = ("--node", "node-1", "--json", "--filter", "ECHO node-2", "--count", "1")

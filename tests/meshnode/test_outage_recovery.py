@@ -237,6 +237,7 @@ async def test_hung_server_is_an_outage_although_the_probe_is_cached(nodes):
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.sweep
 async def test_waiting_for_a_slot_is_not_the_programs_time(nodes, monkeypatch, is_remote):
     async def slowly(request, write):
         await asyncio.sleep(0.25)

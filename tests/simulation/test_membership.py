@@ -27,6 +27,7 @@ from tests.simulation.network import Faults
 
 
 @pytest.mark.parametrize(("count", "loss", "updates"), [(10, 0.0, 5), (9, 0.25, 60), (30, 0.25, 20), (100, 0.05, 2)])
+@pytest.mark.sweep
 def test_an_update_reaches_all_no_later_than_the_epidemic_formula(count: int, loss: float, updates: int) -> None:
     cluster, nodes = cluster_of(count, loss=loss)
     cluster.run(75)  # state exchanges have become rare: gossip alone has to do it
@@ -85,12 +86,14 @@ def test_a_node_whose_datagrams_are_blocked_is_reached_over_the_coordination_cha
     assert false.of_healthy == 0
 
 
+@pytest.mark.slow
 def test_overloaded_nodes_do_not_get_the_healthy_declared_dead() -> None:
     plain = starve(plain_swim(LAN), count=40, sick=2, seconds=60, seed=2)
     assert plain.of_healthy > 0, "the scenario is too mild to show a difference"
     assert starve(LAN, count=40, sick=2, seconds=60, seed=2).of_healthy == 0
 
 
+@pytest.mark.slow
 def test_changing_loads_add_no_traffic_and_delay_no_updates() -> None:
     cluster, nodes = cluster_of(150)
     cluster.run(10)
@@ -168,6 +171,7 @@ def test_expired_dead_member_is_forgotten_for_good() -> None:
     assert all(node.swim.member(nodes[3].node_id) is None for node in nodes[:3])
 
 
+@pytest.mark.slow
 def test_a_client_that_was_cut_off_for_longer_than_it_is_remembered_comes_back_unaided() -> None:
     settings = replace(LAN, dead_kept_ticks=36_000)
     cluster = Cluster(settings)
@@ -253,6 +257,7 @@ def _state(at: Node, of: Node) -> str | None:
     return member.state if member is not None else None
 
 
+@pytest.mark.slow
 def test_users_events_reach_all_during_a_storm_of_joins() -> None:
     cluster, nodes = cluster_of(30)
     cluster.run(1)
@@ -276,6 +281,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.sweep
 def test_slow_nodes_on_a_busy_machine_are_not_suspected(seed: int) -> None:
     machine = Machine(seed=seed)
     nodes = machine.warm(80)

@@ -203,7 +203,7 @@ async def test_a_token_file_authorizes_remote_changes(start: Start, meshnode: Co
 async def test_a_signal_ends_a_node_that_is_still_joining(meshnode: CommandLine) -> None:
     with silent_seed() as (silent, seed):
         silent.settimeout(120)
-        process = await meshnode.start("start", "--port", "0", "--seed", seed)
+        process = await meshnode.start_interpreter("start", "--port", "0", "--seed", seed)
         await asyncio.to_thread(silent.recv, 2000)  # the join request
     process.send_signal(signal.SIGTERM)
     assert "Traceback" not in await ended(process)
@@ -258,6 +258,7 @@ async def test_eval_in_this_process_needs_no_node(meshnode: CommandLine, start: 
     assert outcome.err == ""
 
 
+@pytest.mark.slow
 async def test_eval_as_a_client_of_a_mesh_shows_a_bar_in_a_terminal(
     meshnode: CommandLine, start: Start, tmp_path: Path
 ) -> None:

@@ -95,6 +95,7 @@ async def test_rows_in_flight_finish_when_a_run_stops(lab: Lab, stop: str, monke
         assert status.failures == {"ValueError: row 1 is <bad>": 2}
 
 
+@pytest.mark.slow
 async def test_a_notification_is_retried_by_a_successor_and_posted_once(lab: Lab) -> None:
     lab.gate.set()
     lab.errors[3] = ValueError("<!channel> & all")
@@ -156,6 +157,7 @@ async def test_a_waiting_optimisation_says_why_and_yields_its_best_state(
         assert await run.best() == best
 
 
+@pytest.mark.slow
 async def test_a_run_resumes_when_a_shared_budget_has_room(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     lab.app = load_app("tests.meshnode.models.programs:app")
     async with Stub(completion("hello", usage={"prompt_tokens": 9, "completion_tokens": 20})) as stub:  # for a cent

@@ -154,6 +154,7 @@ async def test_pause_resume_retry_and_cancel(lab: Lab, monkeypatch: pytest.Monke
     assert [(one.status, one.done) for one in await node.detached.list()] == [("cancelled", 0), ("done", 40)]
 
 
+@pytest.mark.slow
 async def test_an_optimisation_survives_its_owner(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership, "TAKEOVER_S", 60.0)  # a stall must not move the run before its owner stops
     owner = await lab.start("a", "b", "c", gossip_profile="lan", worker_threads=SLOTS)

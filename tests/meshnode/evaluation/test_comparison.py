@@ -32,6 +32,7 @@ def test_the_same_example_twice_is_paired_twice():
     assert (found.pairs, found.changed, found.beyond_chance) == (2, [], False)
 
 
+@pytest.mark.slow
 def test_interval_has_its_nominal_coverage():
     """Two programs of 60 % and 66 %: of 50 data sets, nearly all intervals hold 6 points."""
     trials = 50

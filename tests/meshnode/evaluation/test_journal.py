@@ -238,6 +238,7 @@ COORDINATOR = textwrap.dedent(
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "files"])
+@pytest.mark.slow
 def test_killed_coordinator_resumes_without_repeating_finished_examples(kind: str, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/r.db" if kind == "sqlite" else f"file://{tmp_path}/r"
     call_log = tmp_path / "asked"

@@ -123,6 +123,7 @@ class Fair:
 @pytest.mark.parametrize(
     ("count", "each", "unfair", "times_ideal"), [(18, 100, 0.06, 1.45), (300, 100, 0.06, 1.45), (1000, 40, 0.12, 1.9)]
 )
+@pytest.mark.sweep
 def test_equal_nodes_get_equal_work_however_far_they_are(
     count: int, each: int, unfair: float, times_ideal: float
 ) -> None:

@@ -44,6 +44,7 @@ def comparable(result):
     return [replace(row, seconds=0.0, facts=(), error=row.error and row.error.type) for row in result.results]
 
 
+@pytest.mark.slow
 async def test_batches_give_the_same_rows_as_single_tasks(node, monkeypatch):
     node.faults = {200: lambda: 1 / 0}
     batched = await node.evaluate("qa", PAIRS, **OPTIONS)

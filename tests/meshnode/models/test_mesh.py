@@ -350,6 +350,7 @@ async def test_retries_do_not_multiply_across_nodes() -> None:
         assert len(stub.asked) == 4
 
 
+@pytest.mark.slow
 async def test_finished_requests_leak_no_objects() -> None:
     """Memory leaks are a common failure of model proxies."""
     async with Stub(chat_handler("a", "b")) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:

@@ -161,6 +161,7 @@ def test_throttle_honours_retry_after_and_reduces_concurrency() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_throttle_adapts_to_a_lower_server_capacity() -> None:
     async def main() -> None:
         running, rejected = 0, 0

@@ -93,6 +93,7 @@ async def run_load(server: Server, nodes: int) -> None:
     ],
     ids=["30 a minute", "300 a minute", "10 a second", "6 at once"],
 )
+@pytest.mark.sweep
 def test_throughput_nears_the_limit_with_few_rejections(
     takes: Callable[[], Callable[[float, int], bool]], a_minute: int, refused: float, nodes: int
 ) -> None:
@@ -104,6 +105,7 @@ def test_throughput_nears_the_limit_with_few_rejections(
     assert server.refused <= refused * server.answered
 
 
+@pytest.mark.slow
 def test_throughput_recovers_from_early_rejections() -> None:
     rejections = iter(range(8))
     server = Server(lambda _, __: next(rejections, None) is None)

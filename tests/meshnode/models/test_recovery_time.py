@@ -93,6 +93,7 @@ async def send_traffic(send: Callable[[Call], Awaitable[Answer]], interval_s: fl
 
 @pytest.mark.parametrize("kind", [Server, ServerWithHealthCheck])
 @pytest.mark.parametrize("fault", ["down", "500", "429", "401", "slow"])
+@pytest.mark.sweep
 def test_server_regains_its_share(kind: type[Server], fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     servers = {"http://faulty/v1": kind(fault), "http://healthy/v1": kind()}
     faulty, healthy = servers.values()
@@ -129,6 +130,7 @@ def run_group(servers: dict[str, Server], interval_s: float) -> None:
 
 @pytest.mark.parametrize("interval_s", [0.5, 10.0])
 @pytest.mark.parametrize("fault", ["down", "429", "slow"])
+@pytest.mark.sweep
 def test_best_model_of_a_group_regains_its_traffic(fault: str, interval_s: float) -> None:
     best, fallback = Server(fault), Server(latency_s=1.0)
     run_group({"best": best, "fallback": fallback}, interval_s)

@@ -60,6 +60,7 @@ async def recover(node, obstacle):
 
 
 @pytest.mark.parametrize("scheme", ["sqlite:///", "file://"])
+@pytest.mark.sweep
 async def test_runs_survive_a_full_disk(disk, nodes, monkeypatch, scheme):
     monkeypatch.setenv("MESHNODE_RUNS", f"{scheme}{disk}/runs")
     node, other = await nodes.start("one", app=app, workers=1), await nodes.start("two")

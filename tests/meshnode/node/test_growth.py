@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 
 import msgspec
+import pytest
 
 import meshnode
 from meshnode.evaluation.results import Row
@@ -24,6 +25,7 @@ async def test_all_membership_watches_are_consumed(nodes: Nodes) -> None:
     await until(lambda: not any(watch._waiting for watch in watches), "all of them to be read")
 
 
+@pytest.mark.slow
 async def test_the_rows_of_an_evaluation_are_freed_with_its_result(nodes: Nodes) -> None:
     app = meshnode.App()
     app.program("echo")(lambda: lambda inputs, session=None: {"answer": inputs["text"]})

@@ -60,6 +60,7 @@ async def site() -> AsyncIterator[Site]:
 
 
 @pytest.mark.parametrize("reachable", ["peer", "spare"])
+@pytest.mark.sweep
 async def test_calls_move_to_another_relay(site: Site, reachable: str) -> None:
     await site.start(reachable=(reachable,))
     stopping = asyncio.ensure_future(site.relay.stop())

@@ -73,6 +73,7 @@ with meshnode.variables_at("memory:") as variables:
 """
 
 
+@pytest.mark.slow
 def test_a_traceback_in_a_script_shows_no_password() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=120, check=True)
     assert "a defect" in done.stderr + done.stdout

@@ -99,6 +99,7 @@ async def test_the_cheapest_state_on_target_is_found_estimated_and_served(nodes,
     assert [one.json["model"] for one in stub.asked] == ["small", "small", "big"]
 
 
+@pytest.mark.slow
 async def test_a_detached_search_takes_the_big_model_if_the_small_one_falls_short(nodes):
     run = await nodes["a"].detached.optimize("stateless", DATA[:16], models=("small", "big"), target=85)
     found = await run.wait()

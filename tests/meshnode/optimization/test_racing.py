@@ -68,6 +68,7 @@ def test_strategy_sees_each_example(monkeypatch):
 
 
 @pytest.mark.parametrize("cut_at", [150, 330])
+@pytest.mark.sweep
 async def test_race_resumes_on_another_mesh_with_the_same_outcome(cut_at, tmp_path):
     skills = range(40, 90, 7)
     whole = await Chance().optimize(skills, 100)

@@ -41,6 +41,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_declarations_outside_the_app_file_run(tmp_path: Path) -> None:
     (tmp_path / "the_app.py").write_text(APP)
     (tmp_path / "script.py").write_text(BESIDE)

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
 @app.program("qa")
@@ -42,6 +44,7 @@ def test_rerun_cell_replaces_declarations() -> None:
     assert done.stdout.split() == ["0.0", "100.0", "100.0", "0.0", "0.0", "100.0"], done.stderr
 
 
+@pytest.mark.slow
 def test_builder_uses_the_current_globals() -> None:
     part = "class Part:\n    answer = %r\n"
     cells = [
@@ -64,6 +67,7 @@ def test_builder_uses_the_current_globals() -> None:
     assert done.stdout.splitlines() == ["0.0 0.0", "100.0 0.0", "100.0 100.0"], done.stderr
 
 
+@pytest.mark.slow
 def test_forked_child_cannot_use_the_parent_mesh() -> None:
     done = run(
         "-c",
@@ -87,6 +91,7 @@ os._exit(0)
     assert members == "1"
 
 
+@pytest.mark.slow
 def test_missing_main_guard_is_reported(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(
         "import meshnode\napp = meshnode.App()"

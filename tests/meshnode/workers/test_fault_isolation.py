@@ -19,6 +19,7 @@ SEED = int(os.environ.get("SEED", "1"))
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.sweep
 async def test_misbehaving_programs_do_not_fail_other_tasks(nodes: int) -> None:
     draw = random.Random(SEED * 10 + nodes)
     ways = [*draw.sample([*RAISE], 6), *draw.sample([*ANSWER], 2), draw.choice([*CRASH])]

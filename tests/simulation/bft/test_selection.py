@@ -84,6 +84,7 @@ BROKEN: list[tuple[Any, str, Callable[..., Any]]] = [
 
 
 @pytest.mark.parametrize(("module", "name", "broken"), BROKEN, ids=[name for _, name, _ in BROKEN])
+@pytest.mark.sweep
 def test_the_simulation_catches_a_broken_rule(
     monkeypatch: pytest.MonkeyPatch, module: Any, name: str, broken: Callable[..., Any]
 ) -> None:

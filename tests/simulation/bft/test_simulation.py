@@ -19,6 +19,7 @@ ENOUGH_TO_CATCH = 100
 
 
 @pytest.mark.parametrize("first", range(FIRST_SEED, FIRST_SEED + SEEDS, CHUNK))
+@pytest.mark.sweep
 def test_honest_validators_agree_whatever_liars_and_the_network_do(first: int) -> None:
     for seed in range(first, min(first + CHUNK, FIRST_SEED + SEEDS)):
         world = run(seed)
@@ -27,6 +28,7 @@ def test_honest_validators_agree_whatever_liars_and_the_network_do(first: int) -
         )
 
 
+@pytest.mark.slow
 def test_seeds_cover_every_fault_type() -> None:
     every = {
         "crash", "partition", "cut one way", "twins", "usurper", "ranter", "rant", "stale round", "replay",
@@ -52,6 +54,7 @@ def test_the_same_seed_gives_the_same_trace(seed: int) -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.sweep
 def test_the_simulation_catches_a_broken_rule(mutant: Callable[..., Simplex]) -> None:
     """A long unstable period detects the most.
 

@@ -16,6 +16,7 @@ def best_fixed(week: Week) -> Outcome:
 
 
 @pytest.mark.parametrize("seed", range(3 if "SEEDS" in os.environ else 1))
+@pytest.mark.slow
 def test_acting_costs_less_and_waits_less_than_the_best_fixed_setting(seed: int) -> None:
     week = Week(seed)
     fixed, acting = best_fixed(week), simulate(week, 4, "small", acts=True)  # which checks the bounds at each step
@@ -25,6 +26,7 @@ def test_acting_costs_less_and_waits_less_than_the_best_fixed_setting(seed: int)
     assert acting.workers[0] <= 2 < 4 <= acting.workers[1]
 
 
+@pytest.mark.slow
 def test_a_forecast_that_is_wrong_by_half_a_day_costs_little() -> None:
     week = Week(4)
     right, misled = (simulate(week, 4, "small", acts=True, misled_s=seconds) for seconds in (0.0, DAY_S / 2))

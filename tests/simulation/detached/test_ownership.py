@@ -39,6 +39,7 @@ def test_every_row_counts_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=list(MUTANTS))
+@pytest.mark.sweep
 def test_a_removed_rule_is_noticed(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*mutant)
     with pytest.raises(AssertionError, match=r"counted twice|lacks acknowledged"):

@@ -37,6 +37,7 @@ def outcome(seed: int) -> str | None:
 
 
 @pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.sweep
 def test_no_limit_is_ever_exceeded(part: int) -> None:
     assert {seed: broken for seed in range(part, SEEDS, PARTS) if (broken := outcome(seed)) is not None} == {}
 
@@ -61,6 +62,7 @@ LIKELY_SEEDS = {"places lapse under calls": (40,), "each goes by its own clock":
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.sweep
 def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if mutant == "a short window":
         monkeypatch.setattr(ledger, "WINDOW_MS", 50_000)
@@ -82,6 +84,7 @@ def _keep_what_is_spent(self: Shares, share: AccountLeases, lease: BudgetLease) 
     self._checkpoints.keep(share.account, lease.period, lease.spent)
 
 
+@pytest.mark.slow
 def test_most_of_a_limit_is_usable_under_overload() -> None:
     mesh = World(1, Rules(requests=600), nodes=10, faults=False)
     mesh.run(600, calls_s=30)
@@ -91,6 +94,7 @@ def test_most_of_a_limit_is_usable_under_overload() -> None:
     assert mesh.writes / 600 / 10 <= 4
 
 
+@pytest.mark.slow
 def test_dead_nodes_strand_little_budget() -> None:
     mesh = World(1, Rules(money=200_000), nodes=10, faults=False)
     mesh.at(60, lambda: [mesh.kill(node) for node in mesh.nodes[:3]])

@@ -43,6 +43,7 @@ def violation(seed: int) -> str | None:
 
 
 @pytest.mark.parametrize("part", range(2))
+@pytest.mark.sweep
 def test_request_is_admitted_within_two_windows_or_rejected_immediately(part: int) -> None:
     assert {seed: found for seed in range(part, SEEDS, 2) if (found := violation(seed))} == {}
 
@@ -50,6 +51,7 @@ def test_request_is_admitted_within_two_windows_or_rejected_immediately(part: in
 @pytest.mark.parametrize(
     ("owner", "name", "mutant"), [(TicketQueue, "must_yield", lambda *_: False), (Ledger, "can_grant", lambda *_: True)]
 )
+@pytest.mark.sweep
 def test_simulation_detects_starvation(
     owner: object, name: str, mutant: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,6 +92,7 @@ def test_user_at_their_limit_does_not_delay_others() -> None:
 
 
 @pytest.mark.parametrize("tokens", [400, 1000, 5000])
+@pytest.mark.sweep
 def test_saturated_limit_is_used_and_shared(tokens: int) -> None:
     world = World(1, Rules(tokens=LIMIT), nodes=4, faults=False)
     queues = [[Charge([MODEL], tokens) for _ in range(3 * LIMIT // tokens)] for _ in world.nodes]

@@ -144,6 +144,7 @@ def test_a_topic_moves_at_once_when_its_hub_dies() -> None:
     assert [value for _, value in subscriber.history] == [1, 2, None], "the hub's copy must not bring it back"
 
 
+@pytest.mark.slow
 def test_a_thousand_nodes_send_only_to_watchers_and_then_nothing() -> None:
     cluster = Cluster(1000)
     publishers = [Publisher(cluster, node_id) for node_id in cluster.ids]

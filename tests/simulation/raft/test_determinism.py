@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from consensus.raft import Configuration, HardState, Snapshot, Stored
 from consensus.raft.effects import Persist, StoreChunk
 from consensus.raft.messages import Entry
@@ -18,6 +20,7 @@ from tests.simulation.raft.world import World
 SCRIPT = "from tests.simulation.raft.world import World; print(World(7).run().trace)"
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_another_process_with_another_hash_seed() -> None:
     root = Path(__file__).parents[3]
     traces = {

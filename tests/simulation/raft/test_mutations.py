@@ -266,6 +266,7 @@ ENOUGH_TO_CATCH = 100
 
 
 @pytest.mark.parametrize("mutate", MUTATIONS, ids=lambda each: each.__name__)
+@pytest.mark.sweep
 def test_a_broken_rule_is_noticed(mutate: Callable[[Patch], None], monkeypatch: Patch) -> None:
     aim = MUTATIONS[mutate]
     for seed in range(ENOUGH_TO_CATCH):

@@ -18,6 +18,7 @@ SOLE_VOTER = Aim({"restart": 4, "snapshot": 1}, founders=1, churns=False, pace_s
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.sweep
 def test_two_histories_never_pass_as_one(group: int) -> None:
     for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, GROUPS):
         try:

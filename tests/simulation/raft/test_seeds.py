@@ -28,6 +28,7 @@ def run_seed(seed: int) -> World:
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.sweep
 def test_invariants_hold_in_every_history(group: int) -> None:
     for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, GROUPS):
         run_seed(seed)

@@ -43,6 +43,7 @@ class SlowWorld(World):
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.sweep
 def test_a_slow_cluster_is_safe_and_serves(group: int) -> None:
     for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, GROUPS):
         try:

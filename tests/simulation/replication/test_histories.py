@@ -88,6 +88,7 @@ def play(story, *kinds):
 
 @pytest.mark.parametrize("reuses_term", [False, True])
 @pytest.mark.parametrize("new_writes", [0, 3, 25, 100], ids=["idle", "shorter", "longer", "compacted"])
+@pytest.mark.sweep
 def test_nodes_stop_serving_what_a_rolled_back_voter_has_lost(new_writes, reuses_term):
     async def story(site):
         await site.start("n2", "n3")
@@ -165,6 +166,7 @@ def test_a_founder_rolled_back_to_when_it_was_alone_does_not_stop_the_other_vote
 
 
 @pytest.mark.parametrize("restored", ["n1", "n4", "n6"])
+@pytest.mark.sweep
 def test_all_nodes_follow_each_restore_even_if_the_former_voters_still_have_a_majority(restored):
     async def story(site):
         await site.start("n2", "n3")

@@ -24,10 +24,12 @@ MUTATION_SEEDS = 12  # the search stops at the first detection
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.sweep
 def test_invariants_hold_in_every_history(seed: int) -> None:
     live_through(seed)
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_history_in_another_process() -> None:
     script = "from tests.simulation.replication.world import live_through; print(live_through(0))"
     environment = {**os.environ, "PYTHONHASHSEED": "1"}
@@ -96,6 +98,7 @@ def test_a_faulty_recovery_is_noticed(mutate: Callable[[Patch], None], monkeypat
     ],
     ids=lambda each: each.__name__,
 )
+@pytest.mark.sweep
 def test_a_broken_rule_is_noticed(mutate: Callable[[Patch], None], monkeypatch: Patch) -> None:
     for seed in range(MUTATION_SEEDS):
         with monkeypatch.context() as broken:

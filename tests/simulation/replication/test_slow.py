@@ -57,6 +57,7 @@ async def write_and_read_everywhere(world: World) -> None:
 
 @pytest.mark.parametrize("slow", ["all", "followers", "leader"])
 @pytest.mark.parametrize("sync_s", [0.8, 2.5])
+@pytest.mark.sweep
 def test_slow_disks_cause_no_needless_election(slow: str, sync_s: float) -> None:
     async def scenario(world: World, leader: Node) -> None:
         term = terms(world)
@@ -72,6 +73,7 @@ def test_slow_disks_cause_no_needless_election(slow: str, sync_s: float) -> None
 
 
 @pytest.mark.parametrize(("round_trip_s", "sync_s"), [(0.6, 0.0), (0.0, 0.8), (0.6, 0.8)])
+@pytest.mark.sweep
 def test_failover_ends(round_trip_s: float, sync_s: float) -> None:
     async def scenario(world: World, leader: Node) -> None:
         world.nodes.delay_s = round_trip_s / 2

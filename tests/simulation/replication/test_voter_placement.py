@@ -164,6 +164,7 @@ def live_through(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.sweep
 def test_servers_hold_the_votes_and_keep_writing(seed: int) -> None:
     live_through(seed)
 

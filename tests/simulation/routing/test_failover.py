@@ -177,6 +177,7 @@ def run_seed(seed: int, layout: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("layout", ["nodes", "pool", "group"])
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sweep
 def test_valid_request_succeeds_while_one_endpoint_is_healthy(
     seed: int, layout: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,6 +63,7 @@ async def simulate(requests: list[Messages], nodes: int = 1, last_slowdown: floa
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("nodes", [1, 4])
+@pytest.mark.sweep
 def test_one_program_uses_all_servers(nodes: int, seed: int) -> None:
     servers = run(simulate(few_shot_requests(Random(seed), 1), nodes))
     assert min(len(server.prompts) for server in servers) > 0.1 * prefix_cache.REQUESTS
@@ -71,6 +72,7 @@ def test_one_program_uses_all_servers(nodes: int, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("make", "nodes"), [(instruction_requests, 1), (few_shot_requests, 4)])
+@pytest.mark.sweep
 def test_caches_add_up_when_one_cannot_hold_all_candidates(make, nodes: int, seed: int) -> None:
     servers = run(simulate(make(Random(seed), 16), nodes))
     assert prefix_cache.hit_rate(servers) > 0.65  # round robin reaches 0.4, and takes 2.8 times the ideal

@@ -32,6 +32,7 @@ async def configure(node, **models):
     await node.do(node.models.reload)
 
 
+@pytest.mark.slow
 def test_only_what_changed_is_gossiped_and_only_once():
     async def scenario(world):
         origin, offers = world.nodes[1], gossiped(world.nodes[0])
@@ -91,6 +92,7 @@ def test_a_new_node_drops_the_offers_of_a_node_that_departed_before_it_joined(is
 
 
 @pytest.mark.parametrize("seconds", [2, 25])  # shorter and longer than failure detection
+@pytest.mark.sweep
 def test_both_sides_of_a_partition_learn_what_changed_meanwhile(seconds):
     async def scenario(world):
         left, right = world.nodes[:3], world.nodes[3:]
@@ -131,6 +133,7 @@ def test_a_common_outage_is_spread_over_time_in_a_large_mesh(monkeypatch):
     in_world(5, 1, scenario)
 
 
+@pytest.mark.slow
 def test_offers_and_withdrawals_are_repeated_only_while_an_earlier_release_is_present():
     async def scenario(world):
         old, origin = world.nodes[-1], world.nodes[1]

@@ -17,6 +17,7 @@ def test_ten_nodes_finish_an_evaluation_and_agree_after_churn(seed):
     assert report.withdrawal_s < 5
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_history():
     async def scenario(world):
         await asyncio.gather(world.evaluate(1.0), world.churn(1.0))

@@ -63,6 +63,7 @@ async def all_alive(*nodes: meshnode.Node) -> None:
 
 
 @pytest.mark.parametrize("gossip_transport", ["udp", "tcp"])
+@pytest.mark.sweep
 async def test_every_pair_connects_on_every_channel(nodes: Nodes, key_file: Path, gossip_transport: str) -> None:
     shared = {"key_file": key_file, "gossip_transport": gossip_transport}
     first, second = await nodes.start("first", **shared), await nodes.start("second", **shared)

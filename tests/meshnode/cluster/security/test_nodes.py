@@ -364,6 +364,7 @@ async def test_a_keyed_mesh_gossips_over_tcp_where_udp_is_blocked(nodes: Nodes) 
         await nodes.start("stranger", a, gossip_transport="tcp", key_file=None, join_timeout_s=0.4)
 
 
+@pytest.mark.slow
 async def test_twelve_nodes_with_a_key_join_one_seed_at_once(nodes: Nodes) -> None:
     a = await nodes.start("a")
     others = await asyncio.gather(*(nodes.start(f"n{number}", a) for number in range(12)))

@@ -163,6 +163,7 @@ def a_loop() -> Iterator[None]:
 
 @pytest.mark.usefixtures("a_loop")
 @pytest.mark.parametrize(("engine", "number"), [("auto", 2), ("litellm", 1)])
+@pytest.mark.slow
 def test_responses_of_both_dspy_engines_round_trip(model: Model, in_memory: None, engine: str, number: int) -> None:
     program = dspy.Predict("question -> answer", n=number)
     backend = Dictionary()

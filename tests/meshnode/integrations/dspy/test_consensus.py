@@ -61,6 +61,7 @@ def test_fewer_runs_are_made_if_fewer_are_wanted(mesh: meshnode.BlockingMesh, mo
 
 
 @pytest.mark.usefixtures("four")
+@pytest.mark.slow
 def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
     mesh: meshnode.BlockingMesh, model: Model
 ) -> None:
@@ -91,6 +92,7 @@ def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
 
 
 @pytest.mark.usefixtures("four")
+@pytest.mark.slow
 def test_killing_a_cache_node_mid_evaluation_does_not_change_the_score(
     mesh: meshnode.BlockingMesh, nodes: Cluster, model: Model, ran_on_the_mesh: Callable[[], int]
 ) -> None:

@@ -29,6 +29,7 @@ def an_app() -> meshnode.App:
 
 
 @pytest.mark.parametrize("distributed", [False, True])
+@pytest.mark.sweep
 def test_named_metric_uses_the_app_model(shared_mesh: meshnode.BlockingMesh, distributed: bool) -> None:
     result = shared_mesh.evaluate("qa", examples("dev"), metric="judged", distributed=distributed)
     assert (result.score, result.failed) == (100.0, 0), result.results[0]

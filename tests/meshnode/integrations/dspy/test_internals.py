@@ -52,6 +52,7 @@ print(json.dumps({"plain": program({"question": "?"}), "error": reply["error"], 
 """
 
 
+@pytest.mark.slow
 def test_programs_run_without_private_dspy_apis() -> None:
     run = subprocess.run([sys.executable, "-c", NEXT_RELEASE], capture_output=True, text=True, timeout=120)
     assert run.returncode == 0, run.stderr

@@ -42,6 +42,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("order", [("dspy", "meshnode"), ("meshnode", "dspy")])
+@pytest.mark.slow
 def test_model_uses_the_open_mesh_or_reports_that_there_is_none(order: tuple[str, str]) -> None:
     done = subprocess.run([sys.executable, "-c", OUTLIVES.format(*order)], capture_output=True, text=True, check=True)
     before, first, between, second = done.stdout.splitlines()

@@ -155,6 +155,7 @@ def test_bootstrap_few_shot(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count)
     assert len(found["reply.predict"]["demos"]) == 4
 
 
+@pytest.mark.slow
 def test_random_search(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     def run(program: Any) -> Outcome:
         optimizer = dspy.BootstrapFewShotWithRandomSearch(
@@ -166,6 +167,7 @@ def test_random_search(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> N
     assert len(both(mesh, ran_on_the_mesh, run)[1]) == 5
 
 
+@pytest.mark.slow
 def test_mipro(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count, model: Model) -> None:
     pytest.importorskip("optuna")
 
@@ -182,6 +184,7 @@ def test_mipro(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count, model: Model
     both(mesh, ran_on_the_mesh, run)
 
 
+@pytest.mark.slow
 def test_simba(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count, model: Model) -> None:
     def run(program: Any) -> Outcome:
         optimizer = dspy.SIMBA(
@@ -209,6 +212,7 @@ def test_gepa(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count, model: Model)
     both(mesh, ran_on_the_mesh, run, "two_steps")
 
 
+@pytest.mark.slow
 def test_copro(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count, model: Model) -> None:
     def run(program: Any) -> Outcome:
         optimizer = dspy.COPRO(metric=exact, prompt_model=a_model(model), breadth=2, depth=2)

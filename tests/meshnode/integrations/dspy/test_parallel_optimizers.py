@@ -62,6 +62,7 @@ def test_evaluate_keeps_what_is_done_when_it_is_interrupted(mesh: meshnode.Block
 
 @pytest.mark.parametrize("rounds", [1, 2])
 @pytest.mark.parametrize("wanted", [1, 3, 16])
+@pytest.mark.sweep
 def test_bootstrap_compiles_what_dspys_compiles(
     mesh: meshnode.BlockingMesh, model: Model, rounds: int, wanted: int
 ) -> None:
@@ -98,6 +99,7 @@ def test_bootstrap_tries_no_more_than_it_needs_while_all_succeed(mesh: meshnode.
     assert sum("unasked so far" in prompt for prompt in model.asked) == 2
 
 
+@pytest.mark.slow
 def test_random_search_finds_what_dspys_finds(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     options: Any = {
         "metric": exact, "max_bootstrapped_demos": 2, "max_labeled_demos": 3, "num_candidate_programs": 2,
@@ -177,6 +179,7 @@ def test_session_stores_local_calls_without_peers(model: Model, tmp_path: Any, a
         assert len(dspy.settings.trace) == 2
 
 
+@pytest.mark.slow
 def test_a_killed_optimizer_resumes_where_it_was(
     mesh: meshnode.BlockingMesh, nodes: Cluster, model: Model, tmp_path: Path
 ) -> None:

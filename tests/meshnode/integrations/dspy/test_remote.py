@@ -302,6 +302,7 @@ def test_app_metric_scores_a_dspy_program_on_the_nodes(mesh: meshnode.BlockingMe
     assert compiled.score > 50.0
 
 
+@pytest.mark.slow
 def test_worker_crash_falls_back_to_a_local_call(mesh: meshnode.BlockingMesh, nodes: Cluster) -> None:
     before = mesh.dspy_statistics().get("here", 0)
     with pytest.raises(ValueError, match="not"):  # what the program raises here, where it does not kill its process

@@ -24,6 +24,7 @@ def test_effects_are_rounded() -> None:
     assert _effect(output) == "workers.pace: 16, 32 expected, 30 measured"
 
 
+@pytest.mark.slow
 async def test_advice_is_read_taken_and_undone(
     node: package.Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

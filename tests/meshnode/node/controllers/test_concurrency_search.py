@@ -56,6 +56,7 @@ def live(server, control, allowed, until_s):
 
 
 @pytest.mark.parametrize(("batch", "begin", "seed"), [(1, 8, 0), (4, 2, 1), (4, 40, 2), (24, 2, 3), (24, 100, 4)])
+@pytest.mark.sweep
 def test_finds_the_server_batch_size(batch, begin, seed):
     found = live(Batches(random.Random(seed), batch=batch), ConcurrencySearch(most=256), begin, 20_000 / batch**0.9)
     assert 0.75 * batch <= found <= 1.3 * batch

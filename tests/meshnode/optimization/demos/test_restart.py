@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
+
 from consensus.bft.messages import Certificate, Message, Phase, Status
 from consensus.bft.node import Persist
 from consensus.machines.rounds import RoundState
@@ -40,6 +42,7 @@ def check_consistent(ballots: list[Persist]) -> None:
     assert not dummies & {iteration for iteration, phase in by_step if phase == Phase.FINALIZE}
 
 
+@pytest.mark.slow
 async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nodes, tmp_path: Path) -> None:
     one, two, three, dying = await start(nodes, 4, tmp_path, gossip_profile=PROFILE)
     is_back = asyncio.Event()
@@ -88,6 +91,7 @@ class Dying(Validator):
         await asyncio.get_running_loop().create_future()
 
 
+@pytest.mark.slow
 async def test_validator_killed_between_signing_and_sending_reuses_its_vote(nodes: Nodes, tmp_path: Path) -> None:
     Dying.signed.clear()
     one, _, silent, dying = await start(nodes, 4, tmp_path, gossip_profile=PROFILE)

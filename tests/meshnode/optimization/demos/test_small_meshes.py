@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import msgspec
+import pytest
 
 from meshnode.core.host.node_registry import registered
 from meshnode.optimization.demos.estimate import estimated_runs
@@ -16,6 +17,7 @@ from tests.meshnode.optimization.demos.test_demos import DEADLINE_S, _programs_a
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nodes, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
     app = load_app("tests.meshnode.optimization.demos.app:app")
@@ -44,6 +46,7 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
     assert "differ from those" in (await command.run("demos", "verify", "out.json")).error
 
 
+@pytest.mark.slow
 async def test_three_nodes_decide_although_one_crashes(nodes: Nodes):
     one, two, three = await start(nodes, 3)
     await sees_voters(one, 3)

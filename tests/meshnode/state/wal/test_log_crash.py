@@ -48,6 +48,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_a_killed_process_loses_nothing_it_acknowledged(tmp_path: Path) -> None:
     rng = random.Random(5)
     last = 0

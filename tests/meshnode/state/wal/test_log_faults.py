@@ -127,6 +127,7 @@ async def test_any_loss_after_a_clean_close_is_detected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("zeros", [0, 4096], ids=["closed", "with zeros ahead"])
 @pytest.mark.parametrize("bits", [1, 0xFF], ids=["one bit", "a byte"])
+@pytest.mark.sweep
 def test_a_flip_anywhere_is_damage_with_file_and_offset(three: Three, zeros: int, bits: int) -> None:
     for position in range(len(three.whole)):
         data = bytearray(three.whole) + bytes(zeros)
