@@ -70,7 +70,7 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 forked_workers.install()
 
-#: The folders whose nodes fork their workers from a server, to save the imports. All others start them as users' do.
+#: The folders whose nodes fork their workers from a server, to save the imports. Others start new interpreters.
 FORKING = ("tests/meshnode/", "tests/examples/", "tests/docs/", "tests/compatibility/")
 #: The folders whose tests start nodes as processes.
 MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}

@@ -25,7 +25,7 @@ def summarize(reasons: Iterable[str]) -> str:
     counts = Counter(map(_requirement, reasons))
     groups = ", ".join(f"{count} {requirement}" for requirement, count in counts.most_common())
     skipped = f"Skipped {counts.total()}: {groups}" if counts else "Nothing skipped"
-    return f"{skipped}. Separate targets: make acceptance, make docker-test, make seeds, make soak."
+    return f"{skipped}. Separate targets: make lint, make acceptance, make docker-test, make seeds, make soak."
 
 
 def _requirement(reason: str) -> str:
