@@ -29,7 +29,7 @@ llm: $(DEMO_READY)  ## llama.cpp and SmolLM2, over 1 GB; once installed, the dem
 install: $(READY)  ## install the development environment
 
 # Tests mostly wait for real nodes, so use more workers than cores.
-WORKERS ?= 6
+WORKERS ?= 5
 PYTEST := $(BIN)/python -m pytest --dist loadfile -p tests.support.cpu_report --durations=30
 # This test runs mypy, which takes over a minute unless `make mypy` has filled its cache.
 DOCS_TYPES := tests/docs/test_python.py::test_python_in_the_docs_type_checks

@@ -15,6 +15,7 @@ from tests.support.relay import TcpRelay
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 async def test_windows_widen_with_the_round_trip(zeromq: Mesh) -> None:
     """A two-chunk window would cap a 20 ms link at 105 MB/s, so it must grow."""
     b = await zeromq.open("b", lambda incoming: b"")

@@ -197,6 +197,7 @@ def start_server(base_port: int = 0) -> tuple[multiprocessing.Process, dict[Chan
     return process, ours.recv()  # type: ignore[return-value]  # a spawned process is a process
 
 
+@pytest.mark.slow
 async def test_a_killed_process_fails_its_calls_at_once_and_its_successor_serves(zeromq: Mesh) -> None:
     loop = asyncio.get_running_loop()
     first, addresses = await loop.run_in_executor(None, start_server)

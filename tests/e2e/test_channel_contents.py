@@ -27,6 +27,7 @@ def documented() -> set[tuple[str, str]]:
     return {(channel, re.sub(r"\.[A-Z]+", "", name)) for channel, name in rows}
 
 
+@pytest.mark.slow
 async def test_channels_carry_what_the_manual_lists(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     received: Counter[tuple[str, str]] = Counter()
     handle = Dispatch.handle

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 import meshnode
 from meshnode.pipelines import Pipeline
 from tests.e2e.conftest import Cluster
 
 
+@pytest.mark.slow
 async def test_a_pipeline_runs_its_programs_on_the_mesh_in_one_trace(pair: Cluster) -> None:
     pipeline = (
         Pipeline("twice")

@@ -81,6 +81,7 @@ def responds(cluster: Cluster) -> bool:
     return cluster.meshnode("call", "echo", "2", "--to", "b", "--node", "a", check=False).stdout.strip() == "2"
 
 
+@pytest.mark.slow
 def test_key_is_created_used_rotated_and_never_shown(cluster: Cluster) -> None:
     first, second, stranger = (cluster.folder / name for name in ("first.key", "second.key", "stranger.key"))
     made = run_cli(cluster, "keygen", "--out", str(first))

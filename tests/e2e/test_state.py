@@ -181,6 +181,7 @@ async def test_no_acknowledged_write_is_lost_when_all_are_killed_and_started_aga
         assert await client.variables.get("x", consistency="linearizable") == -1
 
 
+@pytest.mark.slow
 async def test_a_watcher_on_another_node_misses_and_repeats_nothing_when_the_leader_is_killed(cluster: Cluster) -> None:
     mesh = RestartableCluster(cluster, 3)
     seeds = await asyncio.to_thread(mesh.start)
@@ -250,6 +251,7 @@ async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_ar
     assert [change.before for change in seen[1:]] == [change.version for change in seen[:-1]]
 
 
+@pytest.mark.slow
 def test_cli_registers_sets_swaps_reads_and_lists_variables(cluster: Cluster) -> None:
     cluster.start_many(3, *NODE)
     run = cluster.meshnode

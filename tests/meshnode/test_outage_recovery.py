@@ -143,6 +143,7 @@ async def test_retry_scores_a_stored_prediction_before_it_runs_the_program(nodes
 
 
 @pytest.mark.parametrize(("service", "breaks_at"), [("search", 45), ("index", 3)])
+@pytest.mark.sweep
 async def test_optimisation_scores_no_candidate_during_an_outage(nodes, app, service, breaks_at):
     node = await nodes.start("a", app=app, workers=1)
     world.breaks_at[service] = breaks_at
@@ -188,6 +189,7 @@ async def test_state_that_cannot_be_built_fails_only_its_trial(nodes, app):
         await start_waiting(node, "picky", state={"instructions": "x"})
 
 
+@pytest.mark.slow
 async def test_run_in_which_nothing_succeeds_fails_early_and_resumes_in_full(nodes, app):
     node = await nodes.start("a", app=app, workers=1)
     rows = [{"n": n, "answer": "yes"} for n in range(400)]
@@ -218,6 +220,7 @@ async def test_refusals_are_recognized_in_any_wrapping(nodes):
         assert (await node.evaluate("asks", ROWS[:2], cache=False)).infrastructure_failed == 2
 
 
+@pytest.mark.slow
 async def test_hung_server_is_an_outage_although_the_probe_is_cached(nodes):
     async def hangs_from_ten(request, write):
         is_hung = json.loads(request.body)["messages"][0]["content"] == "10" or "model" in world.down

@@ -12,6 +12,7 @@ from meshnode.models.providers import health_check_of
 NAMES = ("runs.load", "account.step", "recovery.category_of", "usage.count", "pipelines.Pipeline", "nope")
 
 
+@pytest.mark.slow
 def test_public_modules_need_no_separate_import():
     code = "import meshnode; " + "; ".join(f"meshnode.{name}" for name in NAMES)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -127,6 +127,7 @@ def test_a_snapshot_with_a_variable_that_has_no_value_is_refused_as_a_whole() ->
 
 @settings(max_examples=150, deadline=None)
 @given(entries=st.lists(ENTRIES, max_size=40), restarts=st.sets(st.integers(0, 39)), seed=st.integers(0, 99))
+@pytest.mark.slow
 def test_replicas_agree_on_answers_changes_and_bytes_whenever_one_is_restored(
     entries: list[bytes], restarts: set[int], seed: int
 ) -> None:
@@ -256,6 +257,7 @@ def test_a_damaged_snapshot_is_refused_and_the_machine_stays_as_it_was() -> None
 
 @settings(max_examples=150, deadline=None)
 @given(entries=st.lists(ENTRIES, max_size=40), cuts=st.sets(st.integers(1, 39)))
+@pytest.mark.slow
 def test_batch_apply_matches_individual_applies(entries: list[bytes], cuts: set[int]) -> None:
     single, together = Machine(), Machine()
     every = [clients.encode(clients.Open())] * 3 + entries
@@ -311,6 +313,7 @@ SETS = st.builds(Set, NAMES, VALUES, writer=st.sampled_from(["", "me"]), wall_ms
     groups=st.lists(st.lists(SETS, min_size=1, max_size=8), max_size=8),
     is_watched=st.booleans(),
 )
+@pytest.mark.slow
 def test_batched_sets_match_individual_sets(
     declared: list[Register], groups: list[list[Set]], is_watched: bool
 ) -> None:

@@ -201,6 +201,7 @@ ENTRIES = st.lists(
 
 @settings(max_examples=300, deadline=None)
 @given(entries=ENTRIES, at_once=st.booleans(), cut=st.integers(0, 40))
+@pytest.mark.slow
 def test_batch_results_match_individual_results(
     entries: list[tuple[int, int, int, int]], at_once: bool, cut: int
 ) -> None:

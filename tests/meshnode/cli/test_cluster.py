@@ -30,6 +30,7 @@ async def test_cluster_prints_next_steps_and_shows_logs(meshnode: CommandLine) -
     assert (await meshnode.run("cluster", "logs")).error == "no cluster is up, so there are no logs"
 
 
+@pytest.mark.slow
 async def test_a_port_conflict_is_reported(meshnode: CommandLine) -> None:
     base = free_base()
     with socket.create_server(("127.0.0.1", base + 5)):

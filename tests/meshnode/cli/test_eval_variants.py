@@ -58,6 +58,7 @@ async def test_each_state_gets_a_run_and_overrides_the_promoted_one(node, tmp_pa
         assert (default.score, default.state, default.settings["promotion"]) == (75, {"instructions": "yes"}, 1)
 
 
+@pytest.mark.slow
 async def test_race_drops_the_trailing_state_whose_run_can_be_resumed(node, tmp_path, capsys):
     examples = [{"n": n, "answer": "yes" if n >= 30 else "no"} for n in range(300)]  # sorted by label
     (tmp_path / "dev.jsonl").write_text("".join(json.dumps(example) + "\n" for example in examples))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import sys
 
+import pytest
+
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 
@@ -43,6 +45,7 @@ async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLin
     assert loaded & (HEAVY | EXTRA_MODULES) == set()
 
 
+@pytest.mark.slow
 async def test_a_node_loads_no_extra_or_database_library_at_startup(meshnode: CommandLine) -> None:
     loaded = await loaded_by(meshnode, "-c", "import meshnode.cli.node.serve, meshnode.node")
     assert "meshnode.server.routes.runs" in loaded

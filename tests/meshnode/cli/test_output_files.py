@@ -81,6 +81,7 @@ def contents(folder):
         ("lm serve --port 0 --ready-file dev.jsonl", "not a ready file"),
     ],
 )
+@pytest.mark.sweep
 async def test_a_refused_command_changes_no_file(meshnode, project, command, reason):
     before = contents(project)
     done = await meshnode.run(*command.split())

@@ -328,6 +328,7 @@ async def test_down_spares_a_process_that_only_has_the_same_id(meshnode: Command
     assert not is_running(os.getpid(), "1")
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_can_not_start_says_why(meshnode: CommandLine) -> None:
     outcome = await meshnode.run("cluster", "up", "-n", "1", "--app", "nowhere:app")
     assert outcome.code == 1

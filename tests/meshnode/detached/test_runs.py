@@ -96,6 +96,7 @@ def lab(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 
 @pytest.mark.parametrize(("store", "copies"), [("", 2), ("shared", 1)])
+@pytest.mark.sweep
 async def test_another_node_finishes_the_run_of_a_dead_owner(lab: Lab, store: str, copies: int) -> None:
     owner = await lab.start("a", "b", "c", store=store, worker_threads=SLOTS)
     submitted = await owner.detached.evaluate("echo", EXAMPLES, name="nightly")
@@ -112,6 +113,7 @@ async def test_another_node_finishes_the_run_of_a_dead_owner(lab: Lab, store: st
     assert lab.count(store or "b") == lab.count(store or "c") == 40
 
 
+@pytest.mark.slow
 async def test_a_lost_copy_of_a_finished_run_is_replaced_and_pruning_removes_all(lab: Lab) -> None:
     lab.gate.set()
     run = await (await lab.start("a", "b", "c")).detached.evaluate("echo", EXAMPLES)

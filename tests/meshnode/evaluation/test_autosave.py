@@ -29,6 +29,7 @@ async def test_rows_are_saved_by_default(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("kept", ["by itself", "on purpose"])
+@pytest.mark.sweep
 async def test_invalid_request_leaves_no_empty_run(tmp_path, monkeypatch, kept):
     monkeypatch.setenv("MESHNODE_RUNS", url := f"sqlite:///{tmp_path}/runs.db")
     options = {"runs": url} if kept == "on purpose" else {}

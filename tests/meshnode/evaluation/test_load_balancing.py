@@ -134,6 +134,7 @@ def test_equal_nodes_get_equal_work_however_far_they_are(
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.sweep
 def test_nodes_get_work_by_their_speed(seed: int) -> None:
     rng = random.Random(seed)
     hosts = [

@@ -35,6 +35,7 @@ def node(stub: Stub, *, http: bool = False) -> Node:
 
 
 @pytest.mark.parametrize("program", ["insists", "insists_by_http"])
+@pytest.mark.sweep
 async def test_cancelled_evaluation_aborts_its_model_requests(program: str) -> None:
     async with Stub(silence) as stub, node(stub, http=program != "insists") as one:
         running = asyncio.ensure_future(one.evaluate(program, ROWS, metric="exact"))
@@ -79,6 +80,7 @@ async def test_no_spending_after_the_budget_is_exhausted() -> None:
         assert len(stub.asked) == paid
 
 
+@pytest.mark.slow
 async def test_paid_rows_are_saved_when_the_budget_is_exhausted(tmp_path: Path) -> None:
     async def slowly(request: RecordedRequest, write: Write) -> None:
         await asyncio.sleep(0.1 * random.random())
@@ -115,6 +117,7 @@ async def test_load_from_a_burst_of_tasks_is_advertised() -> None:
         (silence, "waiting for other work to finish on "),
     ],
 )
+@pytest.mark.sweep
 async def test_evaluation_reports_its_wait_reason(way: StubHandler, said: str) -> None:
     async with Stub(way) as stub, node(stub) as one:
         first = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))

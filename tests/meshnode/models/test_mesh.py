@@ -145,6 +145,7 @@ async def test_timeout_includes_queueing() -> None:
         first.cancel()
 
 
+@pytest.mark.slow
 async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() -> None:
     async with (
         Stub(completion("a")) as one,

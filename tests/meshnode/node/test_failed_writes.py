@@ -138,6 +138,7 @@ async def test_a_failed_snapshot_is_reported_until_one_succeeds(disk, nodes, mon
 
 # With 5 MiB of runs left, SQLite has no room to vacuum, and reuses its pages instead.
 @pytest.mark.parametrize(("scheme", "kept_bytes"), [("sqlite:///", 0), ("sqlite:///", 5 << 20), ("file://", 0)])
+@pytest.mark.sweep
 async def test_runs_leave_room_for_the_raft_log(disk, nodes, monkeypatch, scheme, kept_bytes):
     monkeypatch.setenv("MESHNODE_RUNS", url := f"{scheme}{disk}/runs")
     node = await nodes.start("one", data_dir=disk / "data")

@@ -58,6 +58,7 @@ async def test_a_founder_that_is_invited_at_its_start_founds_nothing(
 
 
 @pytest.mark.parametrize("has_directory", [False, True])
+@pytest.mark.sweep
 async def test_an_unused_founder_restarts_into_its_former_mesh(
     has_directory: bool, nodes: Nodes, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +123,7 @@ async def test_a_member_starts_without_its_seed_and_rejoins_later(nodes: Nodes, 
 
 
 @pytest.mark.parametrize("is_declared_dead", [True, False])
+@pytest.mark.sweep
 async def test_peers_find_a_founder_that_crashed_before_it_stored_them(
     is_declared_dead: bool, nodes: Nodes, key: Path, tmp_path: Path
 ) -> None:

@@ -46,6 +46,7 @@ async def test_run_is_saved_and_resumable_by_default(url):
 
 
 @pytest.mark.parametrize("kept", ["by itself", "on purpose"])
+@pytest.mark.sweep
 async def test_invalid_request_leaves_no_empty_run(url, kept):
     options = {"runs": url} if kept == "on purpose" else {}
     with pytest.raises(meshnode.UnknownMethod, match="no program 'revrese'"):

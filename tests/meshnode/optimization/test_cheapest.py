@@ -67,6 +67,7 @@ async def nodes(stub, tmp_path, monkeypatch):
     await started.close()
 
 
+@pytest.mark.slow
 async def test_the_cheapest_state_on_target_is_found_estimated_and_served(nodes, stub):
     node, options = nodes["a"], SEARCH | {"target": 85}
     request, pins = optimization_request("route", options), Pins(node.mesh, node.variables)
@@ -112,6 +113,7 @@ async def test_a_detached_search_takes_the_big_model_if_the_small_one_falls_shor
     assert 0 < found.score == max(trial.score for trial in found.trials if not trial.dropped)
 
 
+@pytest.mark.slow
 async def test_what_cannot_work_is_refused_before_it_spends(nodes, stub, monkeypatch):
     for program, options, reason in [
         ("fixed", {"instructions": ["Be brief."]}, "no candidate can be applied.*the prompt is fixed"),

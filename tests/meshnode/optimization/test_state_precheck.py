@@ -57,6 +57,7 @@ async def node(ran):
 
 
 @pytest.mark.parametrize("more", [{}, {"instructions": ["Be rich."]}, {"train": DATA}])
+@pytest.mark.sweep
 async def test_a_program_that_only_reads_variables_is_given_nothing_else(node, more):
     result = await node.optimize("styled", DATA, variables=["style"], strategy="beam", budget=8, **more)
     assert (result.state, result.score) == ({"variables": {"style": "rich"}}, 100.0)

@@ -153,6 +153,7 @@ async def test_revocation_ends_requests_that_wait_for_a_limit(team: Users) -> No
     await until(lambda: not node.models.limits.waiting(), "an empty queue")
 
 
+@pytest.mark.slow
 async def test_revocation_ends_the_queued_requests_of_a_program_call(team: Users) -> None:
     node = await team.paid_node(workers=1)
     key = await team.add(node, "alice")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshnode import App, Node
 from meshnode.errors import NoLeader
 from meshnode.state.notify_workers import VariablePusher
@@ -21,6 +23,7 @@ async def score(node: Node, answer: str) -> float:
     return (await node.evaluate("styled", rows, metric="exact", keep=False)).score
 
 
+@pytest.mark.slow
 async def test_a_run_reads_what_was_written_just_before_it(nodes: Nodes) -> None:
     for name in "abc":
         await nodes.start(name, app=make_app(), workers=2)

@@ -39,6 +39,7 @@ def test_a_page_ends_at_its_size_or_last_index(stored):
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux's count of bytes read")
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize("is_selected", [False, True])
+@pytest.mark.sweep
 def test_a_trial_is_read_about_once(stored, reopen, is_remote, is_selected):
     def fetch(params):  # like a node, it opens the store for each query
         return msgspec.json.encode(remote.read_records(reopen(), stored.load_run("r"), params))

@@ -72,6 +72,7 @@ async def test_blocking_coroutine_is_interrupted_and_others_continue(
     assert one_worker.statistics()["restarts"] == 0
 
 
+@pytest.mark.slow
 async def test_only_the_run_holding_the_gil_fails(one_worker: WorkerPool, tmp_path: Path) -> None:
     def run(number: int) -> asyncio.Task[TaskReply]:
         inputs = {"began": f"{tmp_path}/{number}", "blocked": f"{tmp_path}/3", "block": number == 3}

@@ -30,6 +30,7 @@ async def outcomes(pool: WorkerPool, program: str, ways: Any, **inputs: Any) -> 
 
 
 @pytest.mark.parametrize("program", ["wild", "wild_async"])
+@pytest.mark.sweep
 async def test_any_exception_fails_only_its_run(pool: WorkerPool, program: str) -> None:
     replies = await outcomes(pool, program, RAISE)
     errors = {way: result.error for way, result in replies.items()}

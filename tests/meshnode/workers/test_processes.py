@@ -31,8 +31,6 @@ from tests.meshnode.workers.conftest import LIMITS, answer, task
 from tests.meshnode.workers.crowd import app
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real_workers
-
 ROOT = Path(__file__).parents[3]
 
 
@@ -64,6 +62,7 @@ async def own_pool(
 APP = "app = meshnode.App()\n@app.program('version')\ndef version(): return lambda inputs: {'answer': %r}\n"
 
 
+@pytest.mark.real_workers
 async def test_a_killed_worker_loses_nothing(processes: WorkerPool, tmp_path: Path) -> None:
     waiting = [
         asyncio.create_task(processes.run(task("wait", began=str(tmp_path / f"{n}"), end=str(tmp_path / "end"))))
@@ -156,6 +155,7 @@ async def test_blocked_loop_times_out_only_the_culprit(
 
 
 @pytest.mark.usefixtures("asked_often")
+@pytest.mark.real_workers
 async def test_a_worker_that_fills_memory_is_killed_and_its_task_given_up() -> None:
     limits = Limits(memory_limit_bytes=150 << 20)
     async with WorkerPool(app, threads=2, limits=limits) as pool:
@@ -164,6 +164,7 @@ async def test_a_worker_that_fills_memory_is_killed_and_its_task_given_up() -> N
         assert answer(await pool.run(task("echo", text="x"))) == "x"
 
 
+@pytest.mark.real_workers
 async def test_program_output_goes_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
     async with WorkerPool(app) as pool:
         assert answer(await pool.run(task("misbehave", how="print"))) == "fine"
@@ -173,6 +174,7 @@ async def test_program_output_goes_to_stderr(capfd: pytest.CaptureFixture[str]) 
 
 
 @pytest.mark.parametrize("how", ["fork", "spawn"])
+@pytest.mark.real_workers
 async def test_forked_children_die_with_the_worker(processes: WorkerPool, tmp_path: Path, how: str) -> None:
     path = tmp_path / "pid"
     running = asyncio.create_task(processes.run(task("misbehave", how=how, path=str(path))))
@@ -184,6 +186,7 @@ async def test_forked_children_die_with_the_worker(processes: WorkerPool, tmp_pa
     running.cancel()
 
 
+@pytest.mark.real_workers
 async def test_detached_children_die_with_the_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = (
         "import subprocess\napp = meshnode.App()\n@app.program('browse')\ndef browse():\n    def run(inputs):\n"
@@ -232,6 +235,7 @@ async def test_garbage_on_the_workers_socket_is_dropped(processes: WorkerPool) -
     assert len(processes.statistics()["workers"]) == 2
 
 
+@pytest.mark.real_workers
 async def test_workers_and_what_they_forked_die_with_a_killed_node(tmp_path: Path) -> None:
     script = (
         "import asyncio\n"
@@ -350,6 +354,7 @@ async def test_a_reload_that_fails_leaves_everything_as_it_was(tmp_path: Path, m
         assert answer(await pool.run(task("version"))) == "old"
 
 
+@pytest.mark.real_workers
 async def test_user_module_names_do_not_shadow_worker_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("zmq", "types", "channels"):
@@ -366,6 +371,7 @@ def short_path() -> Iterator[Path]:
         yield Path(directory)
 
 
+@pytest.mark.real_workers
 async def test_closing_leaves_no_process_socket_or_file(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_path))
     own = psutil.Process()
@@ -388,6 +394,7 @@ def test_an_app_without_a_location_or_without_workers_runs_in_threads() -> None:
     assert isinstance(WorkerPool(app, workers=0)._host, ThreadHost)
 
 
+@pytest.mark.real_workers
 async def test_a_worker_process_imports_little(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = (
         "import sys\napp = meshnode.App()\n"

@@ -46,6 +46,7 @@ async def test_five_nodes_that_know_one_seed_converge() -> None:
             assert peer.membership.mesh_id == seed.membership.mesh_id
 
 
+@pytest.mark.slow
 async def test_fifty_nodes_that_join_one_seed_at_once_converge() -> None:
     async with Mesh(LAN) as mesh:
         seed = await mesh.start("n0")

@@ -15,6 +15,7 @@ from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("keyed", [True, False])
+@pytest.mark.sweep
 async def test_one_of_two_concurrent_duplicates_is_rejected(nodes: Nodes, keyed: bool) -> None:
     key_file = nodes.key_file() if keyed else None
     node_id = load_identity(nodes.folder / "one").node_id

@@ -51,6 +51,7 @@ async def test_all_but_the_excluded_get_the_new_key_and_calls_continue(nodes: No
         await server.call("laptop", "echo", 1, timeout_s=1)
 
 
+@pytest.mark.slow
 async def test_a_node_that_cannot_take_part_leaves_the_key_unchanged(nodes: Nodes) -> None:
     server, box, laptop, _ = await start_mesh(nodes)
     old = stored_keys(server)

@@ -30,6 +30,7 @@ def start(nodes):
 
 
 @pytest.mark.parametrize("history", ["added later", "was down", "lost its list"])
+@pytest.mark.sweep
 async def test_a_joining_node_refuses_a_node_that_was_revoked_while_absent(start, tmp_path, history):
     lost = load_identity(tmp_path / "lost").node_id
     a = await start("a")
@@ -57,6 +58,7 @@ async def test_a_seed_that_missed_a_revocation_receives_it_from_a_joiner_and_exp
         await asyncio.wait_for(lost.wait_left(), 60)
 
 
+@pytest.mark.slow
 async def test_a_long_list_arrives_whole_with_the_join(start, tmp_path):
     ids = [f"{number:032x}" for number in range(1000)]
     (certify(tmp_path / "a", CA) / REVOKED_FILE).write_text("\n".join(CA.revoke(one).hex() for one in ids))

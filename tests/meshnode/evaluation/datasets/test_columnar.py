@@ -53,6 +53,7 @@ def test_tables_in_memory_give_their_rows() -> None:
     assert rows_of(ROWS) is ROWS
 
 
+@pytest.mark.slow
 def test_a_data_set_of_hugging_face_is_taken_and_a_dict_of_them_refused() -> None:
     from datasets import Dataset, DatasetDict
 

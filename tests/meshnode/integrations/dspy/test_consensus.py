@@ -51,6 +51,7 @@ def demos_of(program: Any) -> dict[str, list[dict[str, Any]]]:
     return {name: [demo.toDict() for demo in one.demos] for name, one in program.named_predictors()}
 
 
+@pytest.mark.slow
 def test_fewer_runs_are_made_if_fewer_are_wanted(mesh: meshnode.BlockingMesh, model: Model) -> None:
     request_counts = []
     for wanted in ({}, {"runs": 1}):

@@ -59,6 +59,7 @@ def done_by(program: Any, calls: list[Any], log: Path, model: Model) -> Any:
 
 
 @pytest.mark.parametrize("keeps", ["nothing", "caller"])
+@pytest.mark.slow
 def test_any_program_behaves_the_same_remotely_and_locally(
     mesh: meshnode.BlockingMesh, model: Model, tmp_path: Path, keeps: str
 ) -> None:

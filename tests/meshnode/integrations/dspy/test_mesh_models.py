@@ -61,6 +61,7 @@ def test_unknown_model_error_lists_alternatives(offered: meshnode.BlockingMesh) 
 
 
 @pytest.mark.filterwarnings("ignore:Items? .* on TypedDict class")  # LiteLLM's own, the first time it streams
+@pytest.mark.slow
 def test_litellm_works_with_and_without_streaming(offered: meshnode.BlockingMesh, nodes: Cluster) -> None:
     import litellm
 

@@ -66,6 +66,7 @@ def test_a_model_without_a_price_is_counted_and_still_works(shared_mesh: meshnod
     assert spent(shared_mesh, run).unpriced_calls == 1
 
 
+@pytest.mark.slow
 def test_requests_of_workers_are_charged_to_the_run(mesh: meshnode.BlockingMesh) -> None:
     run = uuid.uuid4().hex
     with mesh.session(run=run, runs=":memory:"):

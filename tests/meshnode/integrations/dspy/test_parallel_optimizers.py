@@ -119,6 +119,7 @@ def test_random_search_finds_what_dspys_finds(mesh: meshnode.BlockingMesh, ran_o
     assert ran_on_the_mesh() > 0
 
 
+@pytest.mark.slow
 def test_session_repeats_no_request(mesh: meshnode.BlockingMesh, model: Model, tmp_path: Any) -> None:
     store = f"sqlite:///{tmp_path / 'runs.db'}"
     options: Any = {"metric": exact, "max_bootstrapped_demos": 2, "max_labeled_demos": 3, "num_candidate_programs": 1}

@@ -77,6 +77,7 @@ def test_the_last_step_is_narrowed_to_the_budget(mesh):
     assert best.detailed_results.total_metric_calls == 10 + 12 + 10
 
 
+@pytest.mark.slow
 def test_with_one_proposal_it_sends_the_prompts_of_dspy(mesh, model):
     def run(make, **options):
         model.asked.clear()

@@ -58,6 +58,7 @@ def test_it_writes_instructions_from_feedback(optimize, model):
 
 
 @pytest.mark.parametrize("metric", ["by_step", by_step], ids=["named", "callable"])
+@pytest.mark.sweep
 def test_each_step_gets_its_own_feedback_from_the_programs_model(optimize, model, metric):
     base = {"instructions": {"shorten": "Shorten it.", "define": "Define it."}}
     result = optimize("plain_steps", base=base, metric=metric, options={"width": 2, "minibatch": 6}, max_trials=4)
@@ -90,6 +91,7 @@ def test_reflections_run_concurrently(optimize, model):
     assert len(asyncio.run(run()).trials) == 2
 
 
+@pytest.mark.slow
 def test_resuming_after_the_budget_repeats_no_request(optimize, model):
     options = {"reflection_model": "big", "options": {"width": 2, "minibatch": 1, "max_tokens": 1}}
     whole, requests = optimize(**options), model.requests.copy()

@@ -231,6 +231,7 @@ def test_a_last_segment_that_was_emptied_cut_short_or_removed_is_damage() -> Non
     assert caught.value.file == newest
 
 
+@pytest.mark.slow
 def test_power_lost_at_any_step_of_beginning_a_segment_loses_nothing() -> None:
     for step in range(12):
         for seed in range(8):
