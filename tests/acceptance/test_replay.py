@@ -23,9 +23,10 @@ pytestmark = pytest.mark.timeout(600)  # each script imports several SDKs, which
 
 TUNE = (Path(model.__file__).parent / "scripts" / "tune.py").read_text()
 KILL_AFTER = 100
+# The scripts import LiteLLM first: DSPy 3.4 imports it and the OpenAI SDK lazily, which can break later imports.
 CLIENTS = """
 import asyncio, json
-import anthropic, dspy, litellm, openai
+import anthropic, litellm, openai, dspy
 
 def user(text):
     return [{"role": "user", "content": text}]
@@ -58,14 +59,14 @@ assert dspy.Embedder("openai/text-embedding-3-small")("abcd").tolist() == [4, 1]
 print(json.dumps(texts))
 """
 OTHER_VENDORS = """
-import sys, dspy, litellm
+import sys, litellm, dspy
 
 for vendor in sys.argv[1:]:
     print(litellm.completion(f"{vendor}/org/tiny", [{"role": "user", "content": "LiteLLM"}]).choices[0].message.content)
     print(dspy.LM(f"{vendor}/org/tiny")("DSPy")[0])
 """
 GEMINI = """
-import dspy, litellm
+import litellm, dspy
 
 name, messages = "gemini/gemini-2.5-flash", [{"role": "user", "content": "hi"}]
 print(dspy.LM(name)("DSPy")[0])
@@ -76,7 +77,7 @@ print(litellm.embedding("gemini/gemini-embedding-001", ["hi"]).data[0]["embeddin
 EQUAL_REQUESTS = """
 import asyncio, json, random, sys, time
 from concurrent.futures import ThreadPoolExecutor
-import dspy
+import litellm, dspy
 
 jitter = random.SystemRandom().random
 cached = dspy.LM("openai/small", temperature=1.0, engine=sys.argv[1], model_type="chat")
