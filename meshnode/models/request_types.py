@@ -89,6 +89,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     reuse: whether an identical request's response may be reused; None allows it for embeddings and temperature 0.
     cache_control: the client's `Cache-Control` header.
     may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
+    is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
     """
 
     model: str
@@ -101,6 +102,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     reuse: bool | None = None
     cache_control: str = ""
     may_wait: bool = True
+    is_local: bool = False
 
     @cached_property
     def fields(self) -> Mapping[str, msgspec.Raw]:

@@ -24,7 +24,7 @@ from meshnode.jobs.startup._meshnode_apis import ModelRequest, recognize
 from meshnode.jobs.startup._meshnode_redirect import is_loopback
 from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.json_bodies import fields_of, with_fields
-from meshnode.models.request_types import PATHS, Call
+from meshnode.models.request_types import PATHS, Call, with_changes
 from meshnode.models.service import Models
 
 _VENDOR_HOSTS = {
@@ -115,6 +115,7 @@ class Redirects:
             call = _mesh_call(request, prefix + request.model, url.path, headers, body)
         elif is_loopback(url.hostname or "") and (name := self._local_model(target, request.model)) is not None:
             call = _mesh_call(request, name, url.path, headers, body)
+            call = call and with_changes(call, is_local=True)
         else:
             call = None
         if call is None and target.is_vacant:

@@ -146,6 +146,8 @@ class _LimitedBackend:
         admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
         admission.charge.run = call.origin.run
         budgets, flow = [one for one in limited if one[1].money], flow_of(call)
+        if call.is_local and self._price is None:
+            budgets = []
         self._limits.check_size(admission.charge)
         try:
             is_reserved = (self._server, flow) not in self._limits.queues and self._reserve(admission, budgets) is None

@@ -8,7 +8,9 @@ import pytest
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.models.endpoints.self_hosted import is_self_hosted
-from tests.meshnode.jobs.replay.conftest import Job
+from meshnode.models.limits.run_budget import budget_limit
+from meshnode.models.limits.set_limit import commit_limit
+from tests.meshnode.jobs.replay.conftest import RUN, Job
 from tests.meshnode.jobs.replay.vendors import chunked, lines, post
 from tests.meshnode.models.stub import chat_handler, chunk, completion, events, whole
 
@@ -60,13 +62,14 @@ async def test_another_server_gets_translated_requests(job: Job) -> None:
 async def test_an_ollama_server_gets_all_options(job: Job) -> None:
     sent = lines({"message": {"content": "a"}, "done": False}, {"done": True, "prompt_eval_count": 4, "eval_count": 1})
     job.server.answer_by(whole(200, {"version": "0.24.0"}), chunked("application/x-ndjson", *sent))
-    body = {**CHAT, "options": {"num_ctx": 8192}, "keep_alive": "1h"}
+    await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))  # a local model without a price is free
+    body = {**CHAT, "model": "unpriced", "options": {"num_ctx": 8192}, "keep_alive": "1h"}
     async with job.attempt() as gateway:
         response = await post(gateway, f"{OLLAMA}/api/chat", body, is_vacant=True)
     assert (response.content, response.headers["content-type"]) == (b"".join(sent), "application/x-ndjson")
     assert (job.server.asked[1].path, job.server.asked[1].json) == (
         "/api/chat",
-        {**body, "model": "small", "stream": True},
+        {**body, "stream": True},
     )
     assert (await job.rows())[0].account.uses[0].prompt_tokens == 4
 
