@@ -3,7 +3,7 @@
     python -m benchmarks.jobs [start] [overhead] [replay] [failover] [--rounds N] [--metric-calls N] [--responses N]
 
 start      from the start of `meshnode submit` to the first output of a script with a cached environment
-overhead   GEPA with a 200 ms model, alone and as a job, timed by the script itself
+overhead   GEPA with a 200 ms model, alone, as a job, and redirected from its own URL, timed by the script itself
 replay     records responses, then replays them with --reuse; also the host's peak memory
 failover   GEPA whose host gets SIGKILL at 60 %, and the requests that it pays for again
 
@@ -100,13 +100,18 @@ async def alone(mesh, command):
 
 async def overhead(options):
     """The data's order and the model's answers steer GEPA, so both are fixed to give the two arms the same work."""
-    command, direct, in_job = ["tune.py", "gepa", str(options.metric_calls), "7"], [], []
+    command, direct = ["tune.py", "gepa", str(options.metric_calls), "7"], []
     async with three_hosts(LATENCY_S, "repeatable") as mesh:
+        arms = {"as a job": ({}, []), "as a job with its own URL": ({"OPENAI_BASE_URL": mesh.vendor}, [])}
         for _ in range(options.rounds):
             direct.append(await alone(mesh, command))
-            in_job.append((await finish(await mesh.client.jobs.submit(command, folder=mesh.folder)))[1])
-    direct_s, job_s = median(direct), median(in_job)
-    print(f"GEPA with a 200 ms model: alone {direct_s:.2f} s, as a job {job_s:.2f} s ({job_s / direct_s - 1:+.1%})")
+            for env, samples in arms.values():
+                result, seconds = await finish(await mesh.client.jobs.submit(command, folder=mesh.folder, env=env))
+                assert result.replay.requested
+                samples.append(seconds)
+    print(f"GEPA with a 200 ms model: alone {median(direct):.2f} s")
+    for name, (_, samples) in arms.items():
+        print(f"{name}: {median(samples):.2f} s ({median(samples) / median(direct) - 1:+.1%})")
 
 
 async def replay(options):
