@@ -43,6 +43,7 @@ DEFERRED = {
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.evaluation.datasets.workbook": ("openpyxl",),
     "meshnode.optimization.reflective.strategy": ("meshnode.optimization.reflective.adapter",),
+    "meshnode.shipping.package_files": ("yaml",),
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
     "meshnode.core.host.system_info": ("psutil",),

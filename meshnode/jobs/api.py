@@ -39,7 +39,7 @@ from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
 from meshnode.shipping.project import project_chunks
-from meshnode.storage.copies import Delta, fence_of
+from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import NAME, Run, new_run, resolve_run
 
 FOLLOW_S = 0.1
@@ -271,6 +271,8 @@ async def _deltas(
     if missing:
         raise InvalidInput("the job's files do not have the sizes that its project lists; submit it again")
     if reused is not None:
+        if versions := await reused.part(parts.VERSIONS):
+            yield Delta(parts=[Part(parts.VERSIONS, versions)])
         async for rows in reused.responses():
             yield Delta(rows=reused_rows(rows))
     if request.secrets:  # last, so that an interrupted upload leaves none behind

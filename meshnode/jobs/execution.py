@@ -41,9 +41,11 @@ from meshnode.jobs.workspace import STARTUP, Workspace
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.service import Models
+from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 from meshnode.shipping.overlay import Environment
 from meshnode.shipping.project import Project, project_chunks
 from meshnode.shipping.project_cache import ProjectCache
+from meshnode.shipping.versions import Versions
 from meshnode.storage.copies import Delta
 from meshnode.storage.run_owner import run_by_us
 from meshnode.storage.runs import State
@@ -58,7 +60,7 @@ HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
 class Site:
     """The resources with which a host runs jobs.
 
-    folder: holds the workspaces. max_bytes: bounds each of them. mesh_variables: let a job join the host's mesh.
+    folder: links to the workspaces. max_bytes: bounds each of them. mesh_variables: let a job join the host's mesh.
     known_secrets: those of its configuration, which are never shipped.
     """
 
@@ -165,6 +167,7 @@ class Execution:
                 direct=spec.direct,
                 store=self._writer.store,
                 writer=self._writer,
+                dotenv_names=await asyncio.to_thread(defined_names, self._dotenv_files(project)),
             )
             gateway = self._gateway = await stack.enter_async_context(
                 open_attempt_gateway(site.models, site.mesh, attempt)
@@ -187,17 +190,31 @@ class Execution:
             self._log.add_note(f"warning: {_UNSEEN}")
 
     async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
-        cache, folder, script = self._site.cache, self._workspace.project, self._spec.script
+        cache, script = self._site.cache, self._spec.script
         try:
-            await asyncio.to_thread(self._workspace.create)
+            await asyncio.to_thread(self._workspace.create, self._spec.seed, project.outer_dotenv)
             self._evaluations.create(self._workspace.evaluations)
         except OSError as error:
             raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
-        if project.files:
+        folder = self._workspace.project
+        if project.files or project.folders:
             await cache.checkout(project, lambda: self._job.project_content(project), folder)
         extra = NOTEBOOK_PACKAGES if _is_notebook(script) else ()
-        building = cache.environment(folder, script, on_output=self._log.add_output, extra=extra)
-        return await stack.enter_async_context(building)
+        stored = await self._job.part(parts.VERSIONS)
+        earlier = None if stored is None else msgspec.json.decode(stored, type=Versions)
+        building = cache.environment(folder, script, on_output=self._log.add_output, extra=extra, earlier=earlier)
+        environment = await stack.enter_async_context(building)
+        if earlier is None or earlier.requirements != environment.versions.requirements:
+            await self._store(Delta(parts=[json_part(parts.VERSIONS, environment.versions)]))
+        for warning in environment.warnings:
+            self._log.add_note(f"warning: {warning}")
+        if withheld := [name for name in project.withheld if name not in (*self._spec.secrets, *self._spec.env)]:
+            self._log.add_note(f"withheld from .env: {', '.join(withheld)}")
+        return environment
+
+    def _dotenv_files(self, project: Project) -> list[Path]:
+        inner = [self._workspace.project / one.path for one in project.files if is_dotenv(one.path)]
+        return [*inner, self._workspace.root / ".env"]
 
     def _launch(self, environment: Environment, secrets: Mapping[str, str], gateway: AttemptGateway) -> Launch:
         spec, workspace = self._spec, self._workspace

@@ -16,6 +16,7 @@ from meshnode.storage.copies import Part
 KIND = JOB
 
 STATE, SPEC, SECRETS, PROJECT, FILES = range(5)  # PROJECT and FILES are lists of files
+VERSIONS = 100  # the packages of the first attempt
 LOG_PAGES = 1_000
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
 FILE_CHUNKS = 2_000_000

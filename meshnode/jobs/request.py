@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypedDict
@@ -14,12 +15,15 @@ import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import Redaction
+from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.parts import JobSpec, Restart
 from meshnode.models.limits.run_budget import budget_limit
-from meshnode.shipping.collect_files import IGNORE_FILE
+from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
+from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, read_variables
 from meshnode.shipping.project import Project, scan_project
+from meshnode.shipping.secret_files import TEMPLATES
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 _SCRIPTS = (".py", ".ipynb")
@@ -95,8 +99,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """Raise InvalidInput or TooLarge unless the job can run."""
         if not self.command or not self.command[0]:
             raise InvalidInput("a job needs a command; give a script, or a program and its arguments")
-        if self.project.files:
-            self.project.check()
+        self.project.check()
         if self.script is not None and all(one.path != self.script for one in self.project.files):
             raise InvalidInput(f"{self.script} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
         if self.script is not None and self.script.endswith(".ipynb") and len(self.command) > 1:
@@ -137,14 +140,29 @@ class Package:
     folder: Path
     excluded: list[str]
 
+    def dotenv_variables(self) -> dict[str, str]:
+        """Return the variables of the project's `.env` files. The file that `load_dotenv()` finds takes precedence."""
+        paths = [*(one.path for one in self.request.project.files), *self.excluded]
+        files = [self.folder / path for path in paths if is_dotenv(path) and not path.endswith(TEMPLATES)]
+        files += filter(None, [dotenv_above(self.folder)])
+        searched = (self.folder / (self.request.script or "script")).parents
+        files.sort(key=lambda file: (file.parent in searched, file.name == ".env", len(file.parts)))
+        return {name: value for file in files for name, value in read_variables(file).items() if value}
+
 
 def package(
-    command: Sequence[str], folder: Path | None, options: Mapping[str, Any], known: ConfiguredSecrets | None = None
+    command: Sequence[str],
+    folder: Path | None,
+    options: Mapping[str, Any],
+    known: ConfiguredSecrets | None = None,
+    *,
+    settings: Collection[str] = (),
 ) -> Package:
     """Find the files of a command. Blocks. Raises InvalidInput or TooLarge.
 
     folder: the one to ship and run in; by default the current one, or the script's own if it lies elsewhere.
-    known: this host's secrets; no file that holds one is shipped.
+    known: this host's secrets; no file that holds one is shipped. settings: the names of secrets, such as a
+    model's name in an `--env-file`, whose values other files may contain.
     """
     words = list(command)
     if len(words) > 1 and _PYTHON.fullmatch(words[0]) and words[1].endswith(".py"):
@@ -156,14 +174,34 @@ def package(
     root = (folder or Path()).resolve()
     if words:
         root, words = _locate(words, root, is_fixed=folder is not None)
+        _check_script_format(root, words)
+    if folder is None and Path(os.path.realpath(os.path.expanduser("~"))).is_relative_to(root):
+        raise InvalidInput(
+            f"this would send {root} with all of your home folder; "
+            f"move the script into a folder of its own, or confirm with --folder {shlex.quote(str(root))}"
+        )
     known = known or ConfiguredSecrets()
-    known.values.update(request.secrets.values())
-    project, excluded = scan_project(root, known, may_be_empty=True)
+    known.values.update(value for name, value in request.secrets.items() if name not in settings)
+    project, excluded = scan_project(root, known, may_be_empty=True, secret_names=request.secrets)
     request = msgspec.structs.replace(request, command=words, project=project)
     request.check()
     if words[0].startswith("./") and all(one.path != words[0][2:] for one in project.files):
         raise InvalidInput(f"{words[0]} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
     return Package(request, root, excluded)
+
+
+def _check_script_format(root: Path, words: list[str]) -> None:
+    """Raise InvalidInput for a script that its interpreter cannot read as Windows has saved it."""
+    is_shell = words[0] in ("bash", "sh", "zsh") and len(words) > 1
+    name = words[1] if is_shell else words[0]
+    if not (is_shell or name.startswith("./") or name.endswith(".py")) or not os.path.isfile(root / name):
+        return
+    head = next(read_chunks(name, root / name), b"")
+    encoding, mark = encoding_of(head)
+    if encoding != "utf-8" or (mark and not name.endswith(".py")):
+        raise InvalidInput(f"{name} is UTF-16 or has a byte order mark, so it cannot run; save it as plain UTF-8")
+    if (is_shell or (head.startswith(b"#!") and name.startswith("./"))) and head.partition(b"\n")[0].endswith(b"\r"):
+        raise InvalidInput(f"{name} has Windows line ends (CRLF), so it cannot run; save it with LF, or use dos2unix")
 
 
 def _locate(words: list[str], root: Path, *, is_fixed: bool) -> tuple[Path, list[str]]:

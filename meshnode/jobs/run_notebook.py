@@ -6,6 +6,7 @@ This is a script for the project's interpreter, so it imports nothing of meshnod
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import sys
@@ -57,12 +58,14 @@ async def _reply_to_prompts(kernel: Any) -> None:
 def main(source: Path, target: Path) -> int | str:
     """Return the exit code, or an error message."""
     try:
-        notebook = nbformat.read(source, as_version=4)
+        data = source.read_bytes()
+        notebook = nbformat.reads(data.decode(json.detect_encoding(data)), as_version=4)
     except (OSError, ValueError, AttributeError, nbformat.ValidationError) as error:
         return f"{source} is not a readable notebook: {error}"
     for cell in notebook.cells:
         if cell.cell_type == "code":  # or the cells after a failure would show an earlier run's output
             cell.outputs, cell.execution_count = [], None
+            cell.source = cell.source.replace("\r\n", "\n")  # for %%bash
 
     def save(**_: object) -> None:
         pending = target.with_name(f".{target.name}.tmp")

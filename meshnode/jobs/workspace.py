@@ -1,4 +1,14 @@
-"""The private folders and the environment variables of one attempt."""
+"""The private folders and the environment variables of one attempt.
+
+    JOBS/RUN                      a link to the workspace, by which a restarted node finds it
+    PARENT/meshnode-SEED/         the workspace; a job shares its seed with its reuses, so they get the same path
+        project/  home/  tmp/
+        .env                      ends the upward search of `load_dotenv()`
+        owner                     the path of the link
+
+PARENT is JOBS if that has no hidden part and nobody's files lie above it, and otherwise /var/tmp, which is also kept
+through a reboot. A workspace is always a new folder, so another user cannot prepare it.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +17,6 @@ import shutil
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 from meshnode.core.host.user_directories import unix_user
@@ -24,14 +33,17 @@ HOST_VARIABLES = (
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"),
     *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
 )
+SHARED_PARENT = Path("/var/tmp")  # noqa: S108
+MAX_TEMPORARY_LENGTH = 40  # a socket's path may have 103 bytes on macOS, and libraries add up to 60
 _TEMPORARY_PREFIX = "meshnode-job-"
 
 
-@dataclass(frozen=True)
 class Workspace:
     """An attempt's folders under `root`. Each attempt starts with new ones, so that it behaves like the first."""
 
-    root: Path
+    def __init__(self, link: Path) -> None:
+        self._link = link
+        self.root = Path(os.path.realpath(link))
 
     @property
     def project(self) -> Path:
@@ -40,7 +52,7 @@ class Workspace:
 
     @property
     def temporary(self) -> Path:
-        """The job's TMPDIR. It is in the system's, because the path of a Unix socket must be short."""
+        """The job's TMPDIR. It is elsewhere if the workspace's path is too long for a Unix socket."""
         return (self.root / "tmp").resolve()
 
     @property
@@ -48,19 +60,45 @@ class Workspace:
         """The file to which the job reports its DSPy evaluations."""
         return self.root / "evaluations.jsonl"
 
-    def create(self) -> None:
+    def create(self, seed: int, outer_dotenv: bytes = b"") -> None:
         """Create the empty folders, replacing those of an earlier attempt. Raises OSError."""
         self.remove()
-        self.root.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (self.root / "home").mkdir(mode=0o700, parents=True)
+        self._link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        root = _parent_for(self._link.parent.resolve()) / f"meshnode-{seed:08x}"
+        try:
+            root.mkdir(mode=0o700)
+        except FileExistsError:
+            root = Path(tempfile.mkdtemp(prefix=f"{root.name}-", dir=root.parent))
+        self.root = root
+        (root / "owner").write_bytes(os.fsencode(self._link))
+        self._link.symlink_to(root)
+        (root / ".env").write_bytes(outer_dotenv)
+        (root / "home").mkdir(mode=0o700)
         self.project.mkdir()
-        (self.root / "tmp").symlink_to(tempfile.mkdtemp(prefix=_TEMPORARY_PREFIX))
+        if len(os.fsencode(root / "tmp")) <= MAX_TEMPORARY_LENGTH:
+            (root / "tmp").mkdir(mode=0o700)
+        else:
+            short = "/tmp" if os.access("/tmp", os.W_OK) else None  # noqa: S108
+            (root / "tmp").symlink_to(tempfile.mkdtemp(prefix=_TEMPORARY_PREFIX, dir=short))
 
     def remove(self) -> None:
         """Delete the folders, as far as that is possible."""
-        if (self.root / "tmp").is_symlink() and self.temporary.name.startswith(_TEMPORARY_PREFIX):
-            _remove_tree(self.temporary)
-        _remove_tree(self.root)
+        if self._is_own():
+            if (self.root / "tmp").is_symlink() and self.temporary.name.startswith(_TEMPORARY_PREFIX):
+                _remove_tree(self.temporary)
+            _remove_tree(self.root)
+        with suppress(OSError):
+            self._link.unlink()
+
+    def _is_own(self) -> bool:
+        """Whether `root` is this job's. If the system has cleaned it up, another job or user may have its name."""
+        try:
+            if not self._link.is_symlink() and self._link.is_dir():  # an earlier release's workspace
+                return True
+            is_mine = self.root == self._link.readlink() and self.root.lstat().st_uid == os.geteuid()
+            return is_mine and (self.root / "owner").read_bytes() == os.fsencode(self._link)
+        except OSError:
+            return False
 
     def variables(self, run_id: str, seed: int) -> dict[str, str]:
         """Return the environment that every job starts with."""
@@ -82,15 +120,33 @@ class Workspace:
 
 def remove_leftovers(folder: Path) -> None:
     """Delete the workspaces that a killed node has left in a folder."""
-    for link in folder.glob("*/tmp"):
-        if link.is_symlink() and link.readlink().name.startswith(_TEMPORARY_PREFIX):
-            Workspace(link.parent).remove()
+    for link in list(folder.glob("*")):
+        old = link / "tmp"
+        if link.is_symlink() or (old.is_symlink() and old.readlink().name.startswith(_TEMPORARY_PREFIX)):
+            Workspace(link).remove()
 
 
 def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the part of a node's environment that a job gets."""
     given = {name: environment[name] for name in HOST_VARIABLES if name in environment}
     return {name: value for name, value in given.items() if not url_secrets(value)}
+
+
+def _parent_for(jobs: Path) -> Path:
+    """Return the folder in which to create a workspace."""
+    # A system service's /var/tmp may be private, and is then emptied when the service stops.
+    is_suitable = "/." not in str(jobs) and (jobs.is_relative_to("/var/lib") or not _is_below_files(jobs))
+    return jobs if is_suitable or not os.access(SHARED_PARENT, os.W_OK) else SHARED_PARENT.resolve()
+
+
+def _is_below_files(jobs: Path) -> bool:
+    """Whether an upward search from the node's folder could find somebody's files, now or later."""
+    if any(jobs.is_relative_to(os.path.realpath(top)) for top in (os.path.expanduser("~"), "/tmp", "/run")):  # noqa: S108
+        return True
+    try:
+        return any(one.name[0] == "." or one.is_file() for above in jobs.parents[:-1] for one in above.iterdir())
+    except OSError:
+        return True
 
 
 def _remove_tree(root: Path) -> None:

@@ -64,7 +64,7 @@ def check(files: Sequence[File], max_files: int = MAX_FILES, max_bytes: int = MA
 
 def check_path(path: str) -> None:
     """Raise InvalidInput unless the path stays in its folder, on any system."""
-    why = _path_error(path)
+    why = path_error(path)
     if why:
         raise InvalidInput(f"cannot send the path {path[:200]!r}: {why}; rename it, or add it to .meshnodeignore")
 
@@ -81,7 +81,8 @@ def _prefixes(path: str) -> list[str]:
     return ["/".join(parts[:count]) for count in range(1, len(parts) + 1)]
 
 
-def _path_error(path: str) -> str:
+def path_error(path: str) -> str:
+    """Return why a path cannot be sent, or an empty string."""
     try:
         length = len(path.encode())
     except UnicodeEncodeError:

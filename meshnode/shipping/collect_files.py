@@ -2,27 +2,37 @@
 
 The first matching rule set wins: `.meshnodeignore` (gitignore syntax), the default list below, then the repository's
 `.gitignore` files. A link to an excluded file is excluded too. A file that holds a secret is sent only if
-`.meshnodeignore` has "!" followed by its exact path.
+`.meshnodeignore` has "!" followed by its exact path. A project also gets its `.env` files without their secrets, its
+links, and its empty and ignored folders.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import itertools
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.host.node_registry import cache_dir
+from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE
+from meshnode.core.host.user_directories import state_dir
 from meshnode.core.text.redaction import secret_files_of, secrets_of
-from meshnode.errors import InvalidInput, TooLarge
-from meshnode.shipping.bundle import MAX_BYTES, MAX_FILES, File, check
+from meshnode.core.text.text_files import read_leniently
+from meshnode.errors import ConfigError, InvalidInput, TooLarge
+from meshnode.shipping.bundle import MAX_BYTES, MAX_FILES, File, check, file_of, path_error
+from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, without_secrets
 from meshnode.shipping.secret_files import SecretDetector, secrets_in_file
 
 IGNORE_FILE = ".meshnodeignore"
 CHUNK_BYTES = 2**20
+MAX_IGNORED_SUBFOLDERS = 100  # more are a cache or a data set, rather than a layout for results
 #: Conventional names of files with secrets.
 SENSITIVE_NAMES = """
 *.env
@@ -47,7 +57,7 @@ id_ecdsa*
 .ssh
 .aws
 """
-#: Excluded by default: secrets, tool state and generated files.
+#: Excluded by default: secrets, tool state and generated files. Pins are sent even if Git ignores them.
 DEFAULT_IGNORES = f"""{SENSITIVE_NAMES}
 .git
 .hg/
@@ -68,9 +78,28 @@ __pycache__/
 .DS_Store
 .gitignore
 .meshnodeignore
+!uv.lock
+!poetry.lock
+!pdm.lock
+!Pipfile.lock
+!.python-version
 """
 #: A folder that holds one of these is a virtual environment, or a node's data.
 _MARKS = ("pyvenv.cfg", "identity.key")
+
+
+@dataclass
+class Layout:
+    """The parts of a project beside its files, which `collect` fills in; see `Project`.
+
+    secret_names: variables to withhold from `.env` files, whatever their values.
+    """
+
+    secret_names: Collection[str] = ()
+    folders: list[str] = field(default_factory=list)
+    links: dict[str, str] = field(default_factory=dict)
+    outer_dotenv: bytes = b""
+    withheld: list[str] = field(default_factory=list)
 
 
 def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list[File], list[str]]:
@@ -86,6 +115,7 @@ def collect(
     *,
     with_data: bool,
     may_be_empty: bool = False,
+    layout: Layout | None = None,
 ) -> tuple[list[File], list[str]]:
     """Return the files to send, sorted, and the excluded paths (folders end with "/").
 
@@ -95,10 +125,11 @@ def collect(
     if not folder.is_dir():
         raise InvalidInput(f"{folder}: no such folder")
     root = folder.resolve()
-    rules = _IgnoreRules(root)
+    secrets = secrets or ConfiguredSecrets()
+    rules = _IgnoreRules(root, secrets.state_folders)
     found: list[tuple[str, Path, os.stat_result]] = []
     size = 0
-    for path, real, status in _walk(root, "", rules):
+    for path, real, status in _walk(root, "", rules, layout):
         found.append((path, real, status))
         size += status.st_size
         if len(found) > max_files or size > max_bytes:
@@ -107,9 +138,12 @@ def collect(
             raise TooLarge(
                 f"{folder} has more than {more}, the largest is {largest[0]!r}; exclude files in {IGNORE_FILE}"
             )
-    detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets or ConfiguredSecrets())
+    detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets)
     files, withheld = [], []
     for path, real, status in found:
+        if layout is not None and is_dotenv(path) and not rules.is_forced(path):
+            rules.left_out.append(path)
+            continue
         file = _read(path, real, status, None if rules.is_forced(path) else detector, with_data=with_data)
         if file is None:
             withheld.append(path)
@@ -117,9 +151,44 @@ def collect(
             files.append(file)
     if withheld and not files:
         raise InvalidInput(f"{withheld[0]!r} holds a secret, which leaves no files to send; remove the secret from it")
+    if layout is not None:
+        files = sorted(
+            [*files, *_dotenv_files(root, files, rules, detector, layout)], key=lambda one: one.path.split("/")
+        )
+        layout.links = {path: target for path, target in layout.links.items() if path not in withheld}
     if files or not may_be_empty:
         check(files, max_files, max_bytes)
     return files, withheld + rules.left_out  # the unexpected ones first: the command abbreviates this list
+
+
+def _dotenv_files(
+    root: Path, files: list[File], rules: _IgnoreRules, detector: SecretDetector, layout: Layout
+) -> list[File]:
+    """Return the excluded `.env` files without their secrets, unless `.meshnodeignore` excludes them."""
+    paths = [path for path in rules.left_out if is_dotenv(path) and os.path.isfile(root / path)]
+    paths = [path for path in paths if not rules.is_excluded_by_user(path) and not path_error(path)]
+    outer = None if rules.is_excluded_by_user(".env") else dotenv_above(root)
+    sources = (root / one.path for one in files if one.path.endswith((".py", ".ipynb")))
+    keeps_names = bool(paths or outer) and any("dotenv_values" in read_leniently(source) for source in sources)
+
+    def settings_of(file: Path) -> bytes:
+        content, names = without_secrets(file, detector, layout.secret_names, keeps_names=keeps_names)
+        layout.withheld += [name for name in dict.fromkeys(names) if name not in layout.withheld]
+        return content
+
+    rules.left_out = [path for path in rules.left_out if path not in paths]
+    layout.outer_dotenv = b"" if outer is None else settings_of(outer)
+    return [file_of(path, settings_of(root / path)) for path in paths]
+
+
+def _own_state(folders: Collection[Path]) -> set[str]:
+    """Return the real paths of meshnode's state on this machine: its folders, and a run store outside them."""
+    paths = [*folders, os.path.expanduser("~/.local/state/meshnode"), os.environ.get(DIRECTORY_VARIABLE, "")]
+    with contextlib.suppress(ConfigError):
+        paths += [state_dir(), cache_dir()]
+    if store := os.environ.get("MESHNODE_RUNS", "").removeprefix("sqlite:///"):
+        paths += [store + suffix for suffix in ("", "-wal", "-shm")]
+    return {os.path.realpath(os.path.expanduser(path)) for path in paths if path}
 
 
 def _detector(root: Path, included: list[str], excluded: list[str], secrets: ConfiguredSecrets) -> SecretDetector:
@@ -138,8 +207,9 @@ def _detector(root: Path, included: list[str], excluded: list[str], secrets: Con
 class _IgnoreRules:
     """The ignore rules of an app folder."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, state_folders: Collection[Path]) -> None:
         self.left_out: list[str] = []
+        self._state = _own_state(state_folders)
         self._root = root
         self._own = _spec_of(root / IGNORE_FILE)
         self._ours = GitIgnoreSpec.from_lines(DEFAULT_IGNORES.splitlines())
@@ -157,13 +227,30 @@ class _IgnoreRules:
         lines = (str(getattr(pattern, "pattern", "")).strip() for pattern in (self._own.patterns if self._own else ()))
         return any(line in (f"!{path}", f"!/{path}") for line in lines)
 
+    def is_excluded_by_user(self, path: str) -> bool:
+        """Whether `.meshnodeignore` excludes a path."""
+        return bool(self._own and self._own.check_file(path).include)
+
+    def ignored_folders(self, path: str) -> Iterator[str]:
+        """Yield an excluded folder and those in it, except for tools' own, and those below one of `.meshnodeignore`."""
+        if not self._is_state(path) and not self._ours.check_file(path).include:
+            yield path
+            if not self.is_excluded_by_user(path):
+                with contextlib.suppress(OSError), os.scandir(self._root / path) as entries:
+                    for name in sorted(one.name for one in entries if one.is_dir(follow_symlinks=False)):
+                        yield from self.ignored_folders(f"{path}{name}/")
+
     def excludes_target(self, target: Path) -> bool:
         """Whether a link's target, or a folder above it, is excluded."""
         path = target.relative_to(self._root)
         return self._excludes(str(path)) or any(self._excludes(f"{folder}/") for folder in path.parents[:-1])
 
+    def _is_state(self, path: str) -> bool:
+        is_marked = path.endswith("/") and any(os.path.exists(self._root / path / mark) for mark in _MARKS)
+        return is_marked or str(self._root / path) in self._state
+
     def _excludes(self, path: str) -> bool:
-        if path.endswith("/") and any(os.path.exists(self._root / path / mark) for mark in _MARKS):
+        if self._is_state(path):
             return True
         for spec, relative in ((self._own, path), (self._ours, path), *self._git(path)):
             if spec is not None and (ignored := spec.check_file(relative).include) is not None:
@@ -182,32 +269,45 @@ class _IgnoreRules:
 
 
 def _spec_of(file: Path) -> GitIgnoreSpec | None:
+    lines = read_leniently(file).splitlines()
     try:
-        return GitIgnoreSpec.from_lines(file.read_text(errors="replace").splitlines())
-    except OSError:
-        return None
+        return GitIgnoreSpec.from_lines(lines) if lines else None
+    except ValueError as error:
+        raise InvalidInput(f"{file}: {error}; separate folders with '/'") from None
 
 
-def _walk(root: Path, below: str, rules: _IgnoreRules) -> Iterator[tuple[str, Path, os.stat_result]]:
+def _walk(
+    root: Path, below: str, rules: _IgnoreRules, layout: Layout | None
+) -> Iterator[tuple[str, Path, os.stat_result]]:
     """Yield the relative path, real path and stat result of each included file, in order."""
     with os.scandir(root / below) as entries:
         for entry in sorted(entries, key=lambda one: one.name):
             path = below + entry.name
             if entry.is_dir(follow_symlinks=False):
-                path += "/"
-                if not rules.skips(path):
-                    yield from _walk(root, path, rules)
+                folders = [path := f"{path}/"]
+                if rules.skips(path):
+                    folders = list(itertools.islice(rules.ignored_folders(path), MAX_IGNORED_SUBFOLDERS + 2))
+                    folders = folders[:1] if len(folders) > MAX_IGNORED_SUBFOLDERS + 1 else folders
+                else:
+                    yield from _walk(root, path, rules, layout)
+                if layout is not None:
+                    layout.folders += [folder[:-1] for folder in folders if not path_error(folder[:-1])]
             elif not rules.skips(path):
                 real = Path(entry.path)
                 if entry.is_symlink():
-                    real = real.resolve()
-                    if not real.is_relative_to(root) or not real.is_file():
+                    real = Path(os.path.realpath(real))
+                    if not real.is_relative_to(root) or (layout is None and not real.is_file()):
                         raise InvalidInput(
                             f"{path!r} is a link to {str(real)!r}, which is not a file in this folder; "
                             f"add it to {IGNORE_FILE}, or copy its target"
                         )
-                    if rules.excludes_target(real) and not rules.is_forced(path):
+                    is_excluded = real.is_file() and rules.excludes_target(real)
+                    if is_excluded and not rules.is_forced(path):
                         rules.left_out.append(path)
+                        continue
+                    if layout is not None and not is_excluded and not is_dotenv(path):
+                        layout.links[path] = str(real.relative_to(root))
+                    if not real.is_file():  # a link to a file is also sent as a copy, for hosts of earlier releases
                         continue
                 status = real.stat()
                 if stat.S_ISREG(status.st_mode):  # a socket or a pipe has nothing to send

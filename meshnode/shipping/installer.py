@@ -38,7 +38,7 @@ _ARTIFACTS = ("build", "*.egg-info", "src/*.egg-info")
 async def install(needs: Requirements, entry: Path, downloads: Path, on_output: Callable[[bytes], None]) -> None:
     """Install the requirements into `entry`. downloads: uv's cache. Raises AppError with uv's message."""
     variables, flags = installer_settings(os.environ, has_own_index=needs.has_own_index)
-    uv = _Uv(needs.folder, entry, variables | {"UV_CACHE_DIR": str(downloads), "NO_COLOR": "1"}, on_output)
+    uv = _Uv(needs.base, entry, variables | {"UV_CACHE_DIR": str(downloads), "NO_COLOR": "1"}, on_output)
     await uv.run("venv", "--quiet", "--no-project", "--python", needs.python, str(entry / VENV))
     overrides = entry / "overrides.txt"
     extras = f"[{','.join(sorted(needs.meshnode_extras))}]" if needs.meshnode_extras else ""
@@ -53,11 +53,15 @@ async def install(needs: Requirements, entry: Path, downloads: Path, on_output: 
         arguments += ["-r", pins, "--no-sources"]
     # uv splits these options at spaces, which a URL does not have.
     flags += ["--overrides", overrides.as_uri(), "--build-constraints", overrides.as_uri()]
-    before = _artifacts(needs.folder)
+    for option, lines in (("--requirements", needs.listed), ("--constraints", needs.constraints)):
+        if lines:
+            (file := entry / f"{option[2:]}.txt").write_text("\n".join(lines))
+            arguments += [option, file.as_uri() if option == "--constraints" else str(file)]
+    before = _artifacts(needs.base)
     try:
         await uv.run("pip", "install", *python, *flags, *arguments)
     finally:
-        for artifact in _artifacts(needs.folder) - before:
+        for artifact in _artifacts(needs.base) - before:
             shutil.rmtree(artifact, ignore_errors=True)
     await run_to_completion(lambda: detach_from_checkout(entry, needs.folder))
 

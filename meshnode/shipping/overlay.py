@@ -11,12 +11,13 @@ import os
 import site
 import sys
 import sysconfig
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from meshnode.shipping.installer_settings import pip_variables
 from meshnode.shipping.requirements import Requirements
+from meshnode.shipping.versions import Versions, installed_packages
 
 VENV = "venv"
 _TEMPLATES = "editable"
@@ -27,10 +28,15 @@ _OWN_PACKAGES = ("meshnode", "channels", "consensus")
 
 @dataclass(frozen=True)
 class Environment:
-    """An interpreter, and the variables that activate it: PATH, and VIRTUAL_ENV if it has one."""
+    """An interpreter, and the variables that activate it: PATH, and VIRTUAL_ENV if it has one.
+
+    warnings: where it differs from what the project asks for.
+    """
 
     python: str
     variables: Mapping[str, str]
+    versions: Versions = field(default_factory=Versions)
+    warnings: Sequence[str] = ()
 
 
 def node_environment() -> Environment:
@@ -39,6 +45,11 @@ def node_environment() -> Environment:
     return Environment(
         sys.executable, variables | ({"VIRTUAL_ENV": sys.prefix} if sys.prefix != sys.base_prefix else {})
     )
+
+
+def packages_of(entry: Path | None) -> dict[str, str]:
+    """Return the versions in a cache entry, or for None, the node's own."""
+    return installed_packages(entry.glob(f"{VENV}/lib/*/site-packages") if entry else map(Path, _node_site_folders()))
 
 
 def detach_from_checkout(entry: Path, checkout: Path) -> None:

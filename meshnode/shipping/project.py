@@ -3,24 +3,32 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
-from meshnode.errors import InvalidInput
-from meshnode.shipping.bundle import File, check, digest_of
-from meshnode.shipping.collect_files import CHUNK_BYTES, collect, read_chunks
+from meshnode.errors import InvalidInput, TooLarge
+from meshnode.shipping.bundle import File, check, check_path, digest_of
+from meshnode.shipping.collect_files import CHUNK_BYTES, Layout, collect, read_chunks
 
 MAX_PROJECT_FILES = 20_000
 MAX_PROJECT_BYTES = 2**30
 
 
-class Project(msgspec.Struct, frozen=True):
-    """The files of a folder, without their content."""
+class Project(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The files of a folder, without their content, except for that of rewritten `.env` files.
+
+    folders: those to create even if they get no file. links: the target of each, relative to the project.
+    outer_dotenv: the settings of a `.env` above the folder. withheld: the variables removed from `.env` files.
+    """
 
     files: list[File]
+    folders: list[str] = []
+    links: dict[str, str] = {}
+    outer_dotenv: bytes = b""
+    withheld: list[str] = []
 
     @property
     def digest(self) -> str:
@@ -34,22 +42,34 @@ class Project(msgspec.Struct, frozen=True):
 
     def check(self) -> None:
         """Raise TooLarge or InvalidInput unless a received manifest is within the limits and has safe paths."""
-        check(self.files, MAX_PROJECT_FILES, MAX_PROJECT_BYTES)
+        if self.files:
+            check(self.files, MAX_PROJECT_FILES, MAX_PROJECT_BYTES)
+        if len(self.folders) + len(self.links) > MAX_PROJECT_FILES:
+            raise TooLarge(f"a project may have {MAX_PROJECT_FILES:,} empty folders and links; see .meshnodeignore")
+        for path in (*self.folders, *self.links, *(target for target in self.links.values() if target != ".")):
+            check_path(path)
         if any(one.size < 0 for one in self.files):
             raise InvalidInput("a file of the project has a negative size")
 
 
 def scan_project(
-    folder: Path, secrets: ConfiguredSecrets | None = None, *, may_be_empty: bool = False
+    folder: Path,
+    secrets: ConfiguredSecrets | None = None,
+    *,
+    may_be_empty: bool = False,
+    secret_names: Collection[str] = (),
 ) -> tuple[Project, list[str]]:
     """Return a folder's manifest, and the paths left out: first those that hold secrets, then the ignored ones.
 
-    Raises InvalidInput, or TooLarge before reading any content.
+    secret_names: variables to withhold from `.env` files. Raises InvalidInput, or TooLarge before reading any content.
     """
+    layout = Layout(secret_names)
     files, excluded = collect(
-        folder, secrets, MAX_PROJECT_FILES, MAX_PROJECT_BYTES, with_data=False, may_be_empty=may_be_empty
+        folder, secrets, MAX_PROJECT_FILES, MAX_PROJECT_BYTES, with_data=False, may_be_empty=may_be_empty, layout=layout
     )
-    return Project(files), excluded
+    implied = {path.rpartition("/")[0] for path in (*(one.path for one in files), *layout.folders)}
+    folders = [path for path in layout.folders if path not in implied]
+    return Project(files, folders, layout.links, layout.outer_dotenv, layout.withheld), excluded
 
 
 def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:
@@ -57,7 +77,7 @@ def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:
     pending = bytearray()
     for one in project.files:
         digest, size = hashlib.sha256(), 0
-        for chunk in read_chunks(one.path, folder / one.path):
+        for chunk in read_chunks(one.path, folder / one.path) if one.data is None else [one.data]:
             size += len(chunk)
             if size > one.size:
                 break

@@ -6,16 +6,18 @@ import contextlib
 import os
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.shipping.disk_cache import DiskCache, run_to_completion
 from meshnode.shipping.installer import install
-from meshnode.shipping.overlay import Environment, create_overlay, node_environment
+from meshnode.shipping.overlay import Environment, create_overlay, node_environment, packages_of
 from meshnode.shipping.project import Project
 from meshnode.shipping.requirements import Requirements, find_requirements
 from meshnode.shipping.verified_files import write_verified
+from meshnode.shipping.versions import Versions
 
 __all__ = ["MAX_CACHE_BYTES", "Environment", "ProjectCache"]
 
@@ -65,7 +67,7 @@ class ProjectCache:
                 async with self._cache.entry(name, fetch) as entry:
                     damaged = await run_to_completion(partial(_unpack, project, entry / _CONTENT, target))
                     if damaged is None:
-                        return
+                        return await run_to_completion(partial(_add_folders_and_links, project, target))
                     self._cache.invalidate(name)
                 if fetched:
                     raise InvalidInput(f"{damaged!r} does not match its digest; send the project again")
@@ -74,29 +76,69 @@ class ProjectCache:
 
     @contextlib.asynccontextmanager
     async def environment(
-        self, folder: Path, script: str | None, *, on_output: Callable[[bytes], None], extra: Sequence[str] = ()
+        self,
+        folder: Path,
+        script: str | None,
+        *,
+        on_output: Callable[[bytes], None],
+        extra: Sequence[str] = (),
+        earlier: Versions | None = None,
     ) -> AsyncIterator[Environment]:
         """Provide the environment of a checkout for the duration of the context.
 
         script: the path in `folder` whose inline metadata takes precedence. on_output: receives uv's output.
-        extra: requirements beyond the project's own. Raises AppError if they cannot be read or installed, and
-        MeshError on a disk error.
+        extra: requirements beyond the project's own. earlier: versions to install again, unless the requirements have
+        changed. Raises AppError if they cannot be read or installed, and MeshError on a disk error.
         """
         async with contextlib.AsyncExitStack() as stack:
             try:
                 needs = await run_to_completion(partial(find_requirements, folder, script, extra))
+                base, environment = None, node_environment()
+                if needs.is_declared or needs.extra:
+                    needs, base = await self._enter_packages(stack, needs, earlier, on_output)
                 if needs.is_declared or extra:
-                    base = None
-                    if needs.is_declared or needs.extra:
-                        build = partial(self._install, needs, on_output)
-                        base = await stack.enter_async_context(self._cache.entry(f"packages-{needs.digest}", build))
                     private = await stack.enter_async_context(self.temporary_folder())
                     environment = await run_to_completion(partial(create_overlay, private, base, needs))
-                else:
-                    environment = node_environment()
+                    # A library's load_dotenv() searches upwards from its own file, and must not reach the host's.
+                    (self._root / ".env").touch()
+                packages = await run_to_completion(partial(packages_of, base if needs.is_declared else None))
             except OSError as error:
                 raise MeshError(f"the environment can't be built in {self._root}: {error.strerror or error}") from None
-            yield environment
+            versions = Versions(needs.identity, packages)
+            if absent := ", ".join(name for name in needs.expected if name not in (*packages, "meshnode")):
+                needs.warnings.append(f"not installed, because pyproject.toml does not require them: {absent}")
+            if changed := earlier and versions.differences(earlier):
+                needs.warnings.append(f"this attempt has {changed}; if its requests differ, they are paid for again")
+            yield replace(environment, versions=versions, warnings=needs.warnings)
+
+    async def _enter_packages(
+        self,
+        stack: contextlib.AsyncExitStack,
+        needs: Requirements,
+        earlier: Versions | None,
+        on_output: Callable[[bytes], None],
+    ) -> tuple[Requirements, Path]:
+        """Install the closest that this host can get to the preferred Python and the earlier versions."""
+        choices = [replace(needs, python=needs.preferred_python), needs] if needs.preferred_python else [needs]
+        if earlier is not None and needs.is_declared and earlier.requirements == needs.identity:
+            pins = [*needs.constraints, *(f"{name}=={version}" for name, version in sorted(earlier.packages.items()))]
+            cached = await run_to_completion(lambda: [packages_of(self._root / _name_of(one)) for one in choices])
+            pinned = zip(choices, cached, strict=True)
+            choices[:0] = [one if has == earlier.packages else replace(one, constraints=pins) for one, has in pinned]
+        while True:
+            choice = choices.pop(0)
+            try:
+                entry = self._cache.entry(_name_of(choice), partial(self._install, choice, on_output))
+                base = await stack.enter_async_context(entry)
+            except AppError:
+                if not choices:
+                    raise
+            else:
+                if needs.preferred_python not in ("", choice.python):
+                    needs.warnings.append(
+                        f"the project's Python {needs.preferred_python} failed here, so it is not used"
+                    )
+                return choice, base
 
     async def _install(self, needs: Requirements, on_output: Callable[[bytes], None], entry: Path) -> None:
         async with self._cache.hold(_DOWNLOADS) as downloads:
@@ -104,6 +146,20 @@ class ProjectCache:
                 await install(needs, entry, downloads, on_output)
             finally:
                 await run_to_completion(partial(self._cache.mark_complete, _DOWNLOADS))
+
+
+def _name_of(needs: Requirements) -> str:
+    return f"packages-{needs.digest}"
+
+
+def _add_folders_and_links(project: Project, target: Path) -> None:
+    for folder in project.folders:
+        with contextlib.suppress(FileExistsError, NotADirectoryError):  # a file's name, where case is ignored
+            (target / folder).mkdir(parents=True, exist_ok=True)
+    for path, destination in project.links.items():
+        (link := target / path).parent.mkdir(parents=True, exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(os.path.relpath(target.resolve() / destination, link.parent.resolve()))
 
 
 def _unpack(project: Project, content: Path, target: Path) -> str | None:

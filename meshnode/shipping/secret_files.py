@@ -15,10 +15,10 @@ from meshnode.core.text.redaction import (
     Redaction,
     encodings_of,
     looks_generated,
-    read_secret,
     secrets_of,
     url_secrets,
 )
+from meshnode.core.text.text_files import read_leniently
 
 #: Mesh keys, CA keys, and PEM private keys (also inside JSON, as in a service account's file).
 _KEY_FORMATS = (
@@ -30,7 +30,7 @@ _MIN_KEY_LENGTH = 20
 #: The end of a word, unless it is an escape such as "\\n" or "%3D".
 _IN_WORD = re.compile(rb"(?<!\\)(?<!%[\dA-F])[\w-]\Z")
 _PLACEHOLDER = re.compile(r"(?i)your[_-]|example|placeholder|x{8}")
-_TEMPLATES = (".example", ".sample", ".template", ".dist")
+TEMPLATES = (".example", ".sample", ".template", ".dist")
 _ASSIGNMENT = re.compile(r"""(?m)^[ \t#]*(?:export +)?([\w.-]+) *= *(?:"(.*?)"|'(.*?)'|(\S+))""")
 
 
@@ -67,7 +67,7 @@ class SecretDetector:
 
 def secrets_in_file(path: Path) -> list[str]:
     """Return the secret values of a key file, or of a file of NAME=VALUE lines such as `.env`."""
-    text = "" if path.suffix in _TEMPLATES else read_secret(path)
+    text = "" if path.suffix in TEMPLATES else read_leniently(path, limit=4 * MAX_SECRET_BYTES).strip()
     values = [secret for name, *quoted in _ASSIGNMENT.findall(text) for secret in secrets_of({name: "".join(quoted)})]
     if re.fullmatch(r"[^\s=]+=*", text):
         values.append(text)

@@ -177,4 +177,6 @@ class InProcessProgramClient(ProgramClient):
 def _scan(app: str) -> Shipment:
     shipment = scan_shipment(app, Path(), local_secrets(MeshConnection(), dry_run=True))
     print_status(describe_shipment(shipment.project.files, shipment.left_out))
+    if shipment.project.withheld:
+        print_status(f"withheld from .env: {', '.join(shipment.project.withheld)}")
     return shipment

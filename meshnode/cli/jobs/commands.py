@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,9 +23,10 @@ from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.runs.control import attached_run
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.setup.node_log import print_node_log
-from meshnode.errors import MeshError
+from meshnode.errors import AppError, MeshError
 
 if TYPE_CHECKING:
+    from meshnode.core.config.secrets import ConfiguredSecrets
     from meshnode.jobs.request import Package
 
 
@@ -33,7 +35,12 @@ if TYPE_CHECKING:
 @click.option("--name", metavar="NAME", help="A name for the job, to use instead of its id.")
 @budget_option(description="Pause the job when its model requests have cost this much.")
 @click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
-@click.option("--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable of yours, encrypted.")
+@click.option(
+    "--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable, exported or in .env, encrypted."
+)
+@click.option(
+    "--env-file", "env_files", metavar="FILE", type=FILE, multiple=True, help="Pass its variables as secrets."
+)
 @click.option("--env", metavar="NAME=VALUE", multiple=True, help="Set a variable that is not secret.")
 @click.option("--direct", metavar="HOST", multiple=True, help="Leave requests to this server out of budget and replay.")
 @click.option("--input", "stdin", metavar="TEXT", multiple=True, help="A line for input() to read; repeat for more.")
@@ -60,6 +67,7 @@ if TYPE_CHECKING:
 def submit(
     command: tuple[str, ...],
     secrets: tuple[str, ...],
+    env_files: tuple[Path, ...],
     folder: Path | None,
     here: bool,
     out: Path | None,
@@ -75,7 +83,6 @@ def submit(
     """
     from meshnode.cli.apps.deploy import local_secrets
     from meshnode.evaluation.run_writer import user_at_host
-    from meshnode.jobs.request import package
 
     if node.no_mesh and not here:
         raise click.BadParameter("needs a job on this machine; add --here", param_hint="--no-mesh")
@@ -84,13 +91,12 @@ def submit(
         "tags": pairs_of(given["tags"], "--tag", "gpu=yes"),
         "env": pairs_of(given["env"], "--env", "LOG_LEVEL=debug"),
         "stdin": "".join(f"{line}\n" for line in given["stdin"]),
-        "secrets": _values_of(secrets),
         "timeout_s": None if timeout is None else seconds_of(timeout, "--timeout"),
         "by": user_at_host(),
     }
     known = local_secrets(node, dry_run=True)
-    packed = _with_trailing_budget(package(command, folder, options, known))
-    _report(packed)
+    packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files))
+    _report(packed, shows_log=here or out is not None)
     if here:
         from meshnode.cli.jobs.here import run_here
 
@@ -131,13 +137,32 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
             raise error from None
 
 
-def _values_of(names: tuple[str, ...]) -> dict[str, str]:
-    for name in names:
-        if "=" in name:
-            raise click.BadParameter("give only the name of a variable that you have exported", param_hint="--secret")
-        if not os.environ.get(name):
-            raise click.BadParameter(f"the variable {name} is not set; export it first", param_hint="--secret")
-    return {name: os.environ[name] for name in names}
+def _package(
+    command: tuple[str, ...],
+    folder: Path | None,
+    options: dict[str, Any],
+    known: ConfiguredSecrets,
+    names: tuple[str, ...],
+    env_files: tuple[Path, ...],
+) -> Package:
+    """Package a job with its secrets. A named one comes from the environment, an `--env-file` or a `.env`."""
+    from meshnode.jobs.request import package
+    from meshnode.shipping.dotenv_files import is_secret, read_env_file
+
+    if any("=" in name for name in names):
+        raise click.BadParameter("give only the name of a variable that you have exported", param_hint="--secret")
+    known.files.update(env_files)
+    values = {name: value for file in env_files for name, value in read_env_file(file).items()}
+    values = {name: value for name, value in values.items() if name not in options["env"]}
+    settings = [name for name, value in values.items() if name not in names and not is_secret(name, value)]
+    values |= {name: os.environ[name] for name in names if os.environ.get(name)}
+    if missing := [name for name in names if name not in values]:
+        found = package(command, folder, options, known).dotenv_variables()
+        if unset := [name for name in missing if not found.get(name)]:
+            problem = f"the variable {unset[0]} is not set; export it first, or add it to .env"
+            raise click.BadParameter(problem, param_hint="--secret")
+        values |= {name: found[name] for name in missing}
+    return package(command, folder, options | {"secrets": values}, known, settings=settings)
 
 
 def _with_trailing_budget(packed: Package) -> Package:
@@ -154,10 +179,20 @@ def _with_trailing_budget(packed: Package) -> Package:
     return replace(packed, request=msgspec.structs.replace(request, budget_usd=float(found[1])))
 
 
-def _report(packed: Package) -> None:
+def _report(packed: Package, *, shows_log: bool) -> None:
     from meshnode.cli.apps.deploy import describe_shipment
+    from meshnode.shipping.requirements import find_requirements
 
-    print_status(describe_shipment(packed.request.project.files, packed.excluded))
+    request = packed.request
+    print_status(describe_shipment(request.project.files, packed.excluded))
+    if withheld := [name for name in request.project.withheld if name not in request.secrets | request.env]:
+        print_status(
+            f"withheld from .env: {', '.join(withheld)}; the mesh's models need no key, "
+            f"and --secret NAME or --env-file FILE passes the others"
+        )
+    with suppress(AppError):  # the host reports it
+        for warning in [] if shows_log else find_requirements(packed.folder, request.script).warnings:
+            print_status(f"warning: {warning}")
     own = {flag for option in submit.params for flag in option.opts} & {"--budget-usd", "--secret", "--reuse", "--here"}
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
         print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")

@@ -32,7 +32,8 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
         raise click.BadParameter("--tag and --notify need a job in the mesh; leave them out", param_hint="--here")
     config = node.optional_mesh_config(use_local_nodes=True)
     if not config.seeds:
-        keys = {name: os.environ[name] for vendor in VENDORS.values() if (name := vendor.key_variable(os.environ))}
+        own = {**packed.dotenv_variables(), **os.environ}
+        keys = {name: own[name] for vendor in VENDORS.values() if (name := vendor.key_variable(own))}
         packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
     stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
 

@@ -21,6 +21,7 @@ class ConfiguredSecrets:
 
     values: set[str] = field(default_factory=set)
     files: set[Path] = field(default_factory=set)
+    state_folders: set[Path] = field(default_factory=set)
     _visited: set[str] = field(default_factory=set)
 
     def add_settings(self, settings: Mapping[str, Any], folder: Path) -> None:
@@ -38,6 +39,8 @@ class ConfiguredSecrets:
                 continue
             elif name in _FILE_SETTINGS:
                 self.add_file(folder / os.path.expanduser(value))
+            elif name in ("accept_apps", "data_dir"):
+                self.state_folders.add(folder / os.path.expanduser(value))
             elif name == "models_file":
                 self.add_toml(folder / os.path.expanduser(value))
             elif name == "key_env":

@@ -59,6 +59,21 @@ def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigEr
     return decode(data, where, error=error)
 
 
+def read_leniently(path: Path, *, errors: str = "replace", limit: int = -1) -> str:
+    """Read a file of another tool like `read_text`, but tolerate invalid bytes. Empty unless it is a readable file."""
+    try:
+        if not path.is_file():  # reading a pipe would block
+            return ""
+        with path.open("rb") as file:
+            data = file.read(limit)
+    except OSError:
+        return ""
+    encoding, mark = encoding_of(data)
+    text = data[mark:].decode(encoding, errors if encoding == "utf-8" else "replace")
+    # PowerShell's >> appends UTF-16 to a file of any encoding.
+    return text.replace("\0", "").replace("\r\n", "\n").replace("\r", "\n")
+
+
 def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> str:
     """Decode a file's bytes; see `read_text`."""
     encoding, mark = encoding_of(data)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.cli.jobs.commands import _with_trailing_budget
+from meshnode.cli.jobs.commands import _package, _with_trailing_budget
+from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.jobs.request import package
 
 
@@ -27,3 +28,19 @@ def test_a_budget_after_the_script_applies_unless_it_is_the_scripts_own(
     command = ["tune.py", *arguments.split()]
     request = _with_trailing_budget(package(command, tmp_path, {"budget_usd": given})).request
     assert (request.budget_usd, request.command) == (expected, command)
+
+
+def test_secrets_come_from_dotenv_and_env_files_and_are_not_shipped(tmp_path):
+    model = "gpt-4o-mini-2024-07-18"
+    files = {
+        ".env": "NICKNAME=bob\nSIZE=2",
+        ".env.local": "NICKNAME=al",
+        "keys": f"MODEL={model}",
+        "tune.py": f"#{model}",
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    packed = _package(("tune.py",), tmp_path, {"env": {}}, ConfiguredSecrets(), ("NICKNAME",), (tmp_path / "keys",))
+    assert packed.request.secrets == {"MODEL": model, "NICKNAME": "bob"}
+    shipped = {one.path: one.data for one in packed.request.project.files}
+    assert shipped == {".env": b"SIZE=2\n", ".env.local": b"", "tune.py": None}

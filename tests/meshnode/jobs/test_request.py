@@ -69,3 +69,23 @@ def test_a_file_that_holds_a_secret_of_the_job_is_not_shipped(tmp_path):
     packed = package(["tune.py"], None, {"secrets": {"SEARCH": KEY}})
     assert packed.excluded[0] == "notes.txt"
     assert KEY not in repr(packed)
+
+
+def test_a_home_folder_needs_confirmation_and_never_includes_the_state(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(home := tmp_path / "project"))
+    (home / ".local/state/meshnode").mkdir(parents=True)
+    (home / ".local/state/meshnode/runs.db").write_text("")
+    (home / ".meshnodeignore").write_text("!.local/**")
+    with pytest.raises(InvalidInput, match="confirm with --folder"):
+        package(["tune.py"], None, {})
+    assert ".local/state/meshnode/" in package(["tune.py"], home, {}).excluded
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [("plain.sh", b"ls\r\n", "CRLF"), ("tool", b"#!/bin/sh\r\n", "CRLF"), ("tune.py", "a".encode("utf-16"), "UTF-16")],
+)
+def test_a_script_that_cannot_run_as_windows_saved_it_is_explained(tmp_path, name, content, message):
+    (tmp_path / "project" / name).write_bytes(content)
+    with pytest.raises(InvalidInput, match=message):
+        package([name], None, {})

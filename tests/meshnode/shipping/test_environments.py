@@ -14,7 +14,10 @@ import meshnode
 from meshnode.errors import AppError
 from meshnode.jobs.notebooks import NOTEBOOK_PACKAGES, notebook_command
 from meshnode.shipping.installer_settings import installer_settings
+from meshnode.shipping.package_files import version_range
 from meshnode.shipping.project_cache import ProjectCache
+from meshnode.shipping.requirements import find_requirements
+from meshnode.shipping.versions import Versions
 from tests.meshnode.shipping.wheels import PACKAGE, local_index, write_files, write_wheel
 
 OWN_PACKAGE = os.path.realpath(meshnode.__file__)
@@ -57,6 +60,70 @@ async def test_packages_are_installed_once(run, files):
     assert output == "1"
     assert "greeting==1" in log
     assert await run("b", {"tune.py": SHOW, "more.py": ""} | files) == ("1", "")
+
+
+POETRY = "[tool.poetry]\nname = 'p'\n[tool.poetry.dependencies]\npython = '^3.9'\ngreeting = {!r}\n"
+POETRY += "[build-system]\nrequires = ['poetry-core']\nbuild-backend = 'poetry.core.masonry.api'"
+LOCK = "[[package]]\nname = 'greeting'\nversion = '1'"
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"pyproject.toml": POETRY.format("^1.0")},
+        {"pyproject.toml": POETRY.format("*"), "poetry.lock": LOCK},
+        {"pyproject.toml": PROJECT.format("greeting"), "pdm.lock": LOCK},
+        {"pyproject.toml": PROJECT.format("greeting"), "requirements.txt": "-e .\ngreeting==1 \\\n  --hash=sha256:00"},
+        {"Pipfile": "[packages]\ngreeting = '*'", "Pipfile.lock": '{"default": {"greeting": {"version": "==1"}}}'},
+        {"environment.yml": "dependencies:\n- python\n- conda-forge::greeting=1=py_0"},
+        {"environment.yml": "dependencies:\n- pip:\n  - -r pins.txt", "pins.txt": "greeting<2"},
+        {"requirements/base.txt": "greeting==1"},
+    ],
+    ids=range(8),
+)
+async def test_other_tools_pins_are_honored(run, files):
+    assert (await run("a", {"tune.py": SHOW} | files))[0] == "1"
+
+
+@pytest.mark.parametrize(
+    ("files", "warning"),
+    [
+        ({"requirements.txt": "a==2", "pyproject.toml": PROJECT.format("a==1")}, "a==2 in requirements.txt"),
+        ({"requirements.txt": "a", "Pipfile.lock": "{}"}, "from Pipfile.lock"),
+        ({"other/requirements.txt": "a"}, "from other/requirements.txt"),
+        ({"environment.yml": "dependencies: [a, cudatoolkit=12]"}, "not installed: cudatoolkit"),
+        ({".python-version": "3.9.1\n"}, "Python 3.9 is not used"),
+    ],
+)
+def test_pins_without_effect_are_named(tmp_path, files, warning):
+    [found] = find_requirements(write_files(tmp_path, files), "tune.py").warnings
+    assert warning in found
+
+
+@pytest.mark.parametrize(
+    ("given", "standard"),
+    [("^0.2.3", ">=0.2.3,<0.3"), ("~1.2", ">=1.2,<1.3"), ("1.2.*", "==1.2.*"), (">= 1, < 3", ">=1,<3"), ("*", "")],
+)
+def test_poetry_ranges(given, standard):
+    assert version_range(given) == standard
+
+
+async def test_later_attempts_get_the_first_versions_or_a_warning(run, tmp_path):
+    files = {"lab/requirements.txt": "greeting", "lab/.python-version": "3.99"}
+    folder, cache = write_files(tmp_path / "a", files), ProjectCache(tmp_path / "cache")
+
+    async def build(earlier=None):
+        async with cache.environment(folder, "lab/tune.py", on_output=len, earlier=earlier) as environment:
+            return environment
+
+    first = await build()
+    assert first.versions.packages == {"greeting": "2"}
+    assert "Python 3.99" in first.warnings[0]
+    assert (await build(Versions(first.versions.requirements, {"greeting": "1"}))).versions.packages["greeting"] == "1"
+    assert (
+        "greeting 2 instead of 0" in (await build(Versions(first.versions.requirements, {"greeting": "0"}))).warnings[1]
+    )
+    assert (await build(Versions("of another list", {"greeting": "1"}))).versions == first.versions
 
 
 async def test_lock_pins_the_versions(run, tmp_path):
@@ -162,6 +229,7 @@ async def test_notebook_streams_its_output_and_leaves_a_copy_after_a_failure(tmp
     kernel = {"kernelspec": {"name": "on-the-laptop", "display_name": "x"}}
     notebook = json.dumps({"cells": cells, "metadata": kernel, "nbformat": 4, "nbformat_minor": 4})
     folder = write_files(tmp_path / "a", {"lab/tune.ipynb": notebook, "lab/helper.py": "NAME = 'hello'"})
+    (folder / "lab/tune.ipynb").write_text(notebook, "utf-16")
     cache = ProjectCache(tmp_path / "cache")
     async with cache.environment(folder, "lab/tune.ipynb", on_output=print, extra=NOTEBOOK_PACKAGES[:2]) as environment:
         command = notebook_command(environment, "lab/tune.ipynb")

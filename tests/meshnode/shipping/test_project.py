@@ -46,14 +46,15 @@ def test_known_secret_is_withheld_in_any_file(tmp_path, content):
     write_files(tmp_path, {"tune.py": "", ".env": f"export SEARCH_TOKEN='{PLAIN}' # ours\n"})
     (tmp_path / "other").write_bytes(content)
     project, excluded = scan_project(tmp_path)
-    assert ([one.path for one in project.files], excluded) == (["tune.py"], ["other", ".env"])
+    assert ([one.path for one in project.files], excluded) == ([".env", "tune.py"], ["other"])
+    assert (project.files[0].data, project.withheld) == (b"", ["SEARCH_TOKEN"])
 
 
 def test_placeholders_and_ordinary_text_are_sent(tmp_path):
     text = "sk-your-key-0123456789abc sk-xxxxxxxxxxxxxxxxxxxxxxxxxx sk-1234567890 task-Number1-of-the-Benchmark2"
     text += " sk-learn-compatible-estimators-list AKIAIOSFODNN7EXAMPLE gpt-4o-mini-2024-07-18 Zm9v+AIza" + "aB3d" * 9
     write_files(tmp_path, {"tune.py": text, ".env": "MODEL=gpt-4o-mini-2024-07-18\nA_KEY=sk-your-key-0123456789abc"})
-    assert [one.path for one in scan_project(tmp_path)[0].files] == ["tune.py"]
+    assert [one.path for one in scan_project(tmp_path)[0].files] == [".env", "tune.py"]
 
 
 def test_folder_over_the_limit_is_rejected_before_reading(tmp_path):
@@ -129,3 +130,29 @@ async def test_least_recently_used_entry_is_evicted_unless_in_use(tmp_path):
     async with DiskCache(tmp_path, 30).entry("held", build):
         await use("a", "b", "a", "c")
         assert {path.parent.name for path in tmp_path.glob("*/data")} == {"held", "a", "c"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+async def test_checkout_has_the_folders_and_links_but_no_ignored_file(tmp_path, encoding):
+    folder = write_files(tmp_path / "a", {"data/x": "1", "out/plots/old.png": "", ".git/refs/x": ""})
+    (folder / ".gitignore").write_text("out/\n", encoding, newline="\r\n")
+    (folder / "empty").mkdir()
+    links = {"data/up": "..", "latest": "out/plots", "next": "out/new", "same": "data/x"}
+    for path, target in links.items():
+        (folder / path).symlink_to(folder / target if path == "latest" else target)
+    project, _ = scan_project(folder)
+
+    async def chunks():
+        for chunk in project_chunks(folder, project):
+            yield chunk
+
+    await ProjectCache(tmp_path / "cache").checkout(project, chunks, copy := tmp_path / "b")
+    assert {path: str((copy / path).readlink()) for path in links} == links
+    assert sorted(one.name for one in copy.iterdir()) == ["data", "empty", "latest", "next", "out", "same"]
+    assert list((copy / "latest").iterdir()) == []
+
+
+@pytest.mark.parametrize("fields", [{"folders": ["../x"]}, {"links": {"a": "/etc"}}, {"links": {"../a": "b"}}])
+def test_folders_and_links_must_stay_in_the_project(fields):
+    with pytest.raises(InvalidInput, match="cannot send the path"):
+        Project([], **fields).check()

@@ -1,0 +1,35 @@
+"""The package versions of an environment, which a job stores so that its later attempts send the same requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+from packaging.utils import canonicalize_name
+
+_MODEL_CLIENTS = ("dspy", "litellm", "openai", "anthropic", "gepa")  # named first in a warning
+
+
+class Versions(msgspec.Struct, frozen=True):
+    """Installed packages by name. requirements: identifies the list from which they were resolved, on any host."""
+
+    requirements: str = ""
+    packages: dict[str, str] = {}
+
+    def differences(self, earlier: Versions) -> str:
+        """Describe the packages that had another version earlier, or return an empty string."""
+        names = [name for name, version in self.packages.items() if earlier.packages.get(name, version) != version]
+        names.sort(key=lambda name: (name not in _MODEL_CLIENTS, name))
+        listed = ", ".join(f"{name} {self.packages[name]} instead of {earlier.packages[name]}" for name in names[:5])
+        return listed + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+
+
+def installed_packages(site_folders: Iterable[Path]) -> dict[str, str]:
+    """Return the versions of the packages that came from an index. The first folder takes precedence."""
+    packages: dict[str, str] = {}
+    for info in (info for folder in site_folders for info in folder.glob("*.dist-info")):
+        name, _, version = info.stem.rpartition("-")
+        if not (info / "direct_url.json").exists():
+            packages.setdefault(canonicalize_name(name), version)
+    return packages
