@@ -144,7 +144,7 @@ def _is_below_files(jobs: Path) -> bool:
     if any(jobs.is_relative_to(os.path.realpath(top)) for top in (os.path.expanduser("~"), "/tmp", "/run")):  # noqa: S108
         return True
     try:
-        return any(one.name[0] == "." or one.is_file() for above in jobs.parents[:-1] for one in above.iterdir())
+        return any(one.name[0] == "." or one.is_file() for above in jobs.parents[1:-1] for one in above.iterdir())
     except OSError:
         return True
 

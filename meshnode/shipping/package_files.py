@@ -13,7 +13,7 @@ _CONDA_ENTRY = re.compile(r"(?:.*::)?([\w.-]+) *([<>=!~]*) *([^= ]*(?:[<>!]=[^= 
 _CONDA_NAMES = {"pytorch": "torch", "matplotlib-base": "matplotlib", "faiss": "faiss-cpu", "opencv": "opencv-python"}
 _NOT_PYTHON = re.compile(
     r"_.*|lib(?!rosa|cst).*|(.*-)?cu(da|dnn).*|.*_(linux|osx|win)-\w+|r-.*|mkl.*|vc|vs20.*|ca-certificates|cpuonly"
-    r"|python_abi|openssl|sqlite|readline|ncurses|tk|xz|zlib|bzip2|git|make|gcc|gxx|nodejs|ffmpeg|ucrt"
+    r"|python_abi|openssl|sqlite|readline|ncurses|tk|xz|zlib|bzip2|git|make|gcc|gxx|nodejs|ffmpeg|ucrt|tzdata"
 )
 
 
@@ -71,7 +71,9 @@ def conda_requirements(text: str, name: str) -> tuple[list[str], str, list[str]]
         elif _NOT_PYTHON.fullmatch(match[1]) or (match[4] and "py" not in match[4]):  # the build, such as py311_0
             skipped.append(match[1])
         elif match[1] != "pip":
-            version = f"=={match[3].rstrip('.*')}.*" if match[3] and match[2] in ("", "=") else match[2] + match[3]
+            version = match[2] + match[3]
+            if match[3] and match[2] in ("", "="):  # a prefix, which pip allows only for a plain release
+                version = f"=={match[3].rstrip('.*')}" + ("" if re.search("[a-z]", match[3]) else ".*")
             lines.append(_CONDA_NAMES.get(match[1], match[1]) + version)
     return lines, python, skipped
 

@@ -14,7 +14,7 @@ import meshnode
 from meshnode.errors import AppError
 from meshnode.jobs.notebooks import NOTEBOOK_PACKAGES, notebook_command
 from meshnode.shipping.installer_settings import installer_settings
-from meshnode.shipping.package_files import version_range
+from meshnode.shipping.package_files import conda_requirements, version_range
 from meshnode.shipping.project_cache import ProjectCache
 from meshnode.shipping.requirements import find_requirements
 from meshnode.shipping.versions import Versions
@@ -106,6 +106,11 @@ def test_pins_without_effect_are_named(tmp_path, files, warning):
 )
 def test_poetry_ranges(given, standard):
     assert version_range(given) == standard
+
+
+def test_conda_versions():
+    text = "dependencies: [python=3.12.1=h1_0, a=2.9.post0=pyh_1, 'b >=1,<2', c 1.2.*, pytorch=2, zmq=4=h6_0]"
+    assert conda_requirements(text, "") == (["a==2.9.post0", "b>=1,<2", "c==1.2.*", "torch==2.*"], "3.12.1", ["zmq"])
 
 
 async def test_later_attempts_get_the_first_versions_or_a_warning(run, tmp_path):
