@@ -183,7 +183,7 @@ def _dotenv_files(
 
 def _own_state(folders: Collection[Path]) -> set[str]:
     """Return the real paths of meshnode's state on this machine: its folders, and a run store outside them."""
-    paths = [*folders, os.path.expanduser("~/.local/state/meshnode"), os.environ.get(DIRECTORY_VARIABLE, "")]
+    paths: list[str | Path] = [*folders, "~/.local/state/meshnode", os.environ.get(DIRECTORY_VARIABLE, "")]
     with contextlib.suppress(ConfigError):
         paths += [state_dir(), cache_dir()]
     if store := os.environ.get("MESHNODE_RUNS", "").removeprefix("sqlite:///"):

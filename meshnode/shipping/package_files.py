@@ -60,7 +60,8 @@ def conda_requirements(text: str, name: str) -> tuple[list[str], str, list[str]]
         entries = (yaml.safe_load(text) or {}).get("dependencies") or []
     except yaml.YAMLError as error:
         raise AppError(f"{name} is not valid YAML: {' '.join(str(error).split())}; fix it") from None
-    lines, python, skipped = [], "", []
+    lines: list[str] = []
+    python, skipped = "", []
     for entry in entries:
         if isinstance(entry, dict):
             lines += entry.get("pip") or []

@@ -14,6 +14,7 @@ from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.detached import ownership
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs import job_secrets, parts
+from meshnode.shipping import project_cache
 from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until
 
@@ -113,6 +114,21 @@ sys.exit(7)
     await job.resume()
     with pytest.raises(MeshError, match=r"secrets were deleted.*--reuse"):
         await job.wait()
+
+
+async def test_a_reuse_has_the_same_folder_and_names_changed_packages(lab, monkeypatch):
+    host = await lab.start("host")
+    (lab.folder / "project/.env").write_text("MODEL=small\nSEARCH_API_KEY=made-up")
+    script = "import os; print(os.getcwd(), open('.env').read())"
+    first = await lab.submit(host, script)
+    assert (await first.wait()).files == []
+    note, output = (await log_of(first)).split("\n", 1)
+    assert (note, output.split()[1:]) == ("[meshnode: withheld from .env: SEARCH_API_KEY]", ["MODEL=small"])
+    monkeypatch.setattr(project_cache, "packages_of", lambda _: {"msgspec": "0"})
+    second = await lab.submit(host, script, reuse=first.id)
+    await second.wait()
+    assert (log := await log_of(second)).endswith(output)
+    assert "msgspec 0 instead of" in log
 
 
 async def test_a_job_restarts_with_its_seed_on_the_remaining_host_that_accepts_it(lab):
