@@ -55,6 +55,9 @@ DEFERRED = {
     "meshnode.cluster.invitations.exchange": ("cryptography.x509",),
     "meshnode.server.tls": ("cryptography.x509",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
+    # A job's hooks must load nothing that its script does not use.
+    "meshnode.jobs.startup._meshnode_clients": ("aiohttp", "ssl", "urllib", "urllib3"),
+    "meshnode.jobs.startup._meshnode_redirect": ("_meshnode_callers",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.
     "meshnode.integrations.dspy_provider": ("structlog", "meshnode.models"),
     "meshnode.evaluation.metrics": ("meshnode.models.worker_client",),
