@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,6 +26,9 @@ class Attempt:
     secrets: Mapping[str, str] = field(repr=False)
     store: LocalStore
     writer: CopyWriter
+    env: Mapping[str, str] = field(default_factory=dict)
+    direct: Sequence[str] = ()
+    dotenv_names: frozenset[str] = frozenset()
     folders: Mapping[str, Path] = field(default_factory=dict)
     notes: Path | None = None
     exact_replay: bool = False

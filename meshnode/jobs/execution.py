@@ -26,6 +26,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
 from meshnode.errors import AppError, MeshError, StorageError
+from meshnode.evaluation.spending import spent_on
 from meshnode.jobs import files, parts
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.evaluations import EvaluationFile
@@ -38,10 +39,13 @@ from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
 from meshnode.jobs.workspace import STARTUP, Workspace, folder_name
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.service import Models
+from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 from meshnode.shipping.overlay import Environment
 from meshnode.shipping.project import Project, project_chunks
 from meshnode.shipping.project_cache import ProjectCache
+from meshnode.shipping.versions import Versions
 from meshnode.storage.copies import Delta
 from meshnode.storage.run_owner import run_by_us
 from meshnode.storage.runs import State
@@ -56,7 +60,7 @@ HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
 class Site:
     """The resources with which a host runs jobs.
 
-    folder: holds the workspaces. max_bytes: bounds each of them. mesh_variables: let a job join the host's mesh.
+    folder: links to the workspaces. max_bytes: bounds each of them. mesh_variables: let a job join the host's mesh.
     known_secrets: those of its configuration, which are never shipped.
     """
 
@@ -159,8 +163,11 @@ class Execution:
                 number=self._state.attempts,
                 seed=spec.seed,
                 secrets=secrets,
+                env=spec.env,
+                direct=spec.direct,
                 store=self._writer.store,
                 writer=self._writer,
+                dotenv_names=await asyncio.to_thread(defined_names, self._dotenv_files(project)),
                 folders={
                     "root": self._workspace.root,
                     "project": self._workspace.project,
@@ -176,22 +183,45 @@ class Execution:
             self._activity, self._state.is_running = "", True
             await self._store()  # before the first side effect
             ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+        if not gateway.report.recorded + gateway.report.requested + gateway.report.failed:
+            await self._warn_of_unseen_requests()
         self._state.exit_code = ending.code
         if ending.reason:
             raise AppError(ending.reason)
 
+    async def _warn_of_unseen_requests(self) -> None:
+        mesh = self._site.mesh
+        has_budget = mesh.state.machine.ledger.rules(account_of_run(self._run_id)) is not None
+        if has_budget and await spent_on(mesh, self._run_id) is None:  # its remote programs are not recorded either
+            self._state.warning = _UNSEEN
+            self._log.add_note(f"warning: {_UNSEEN}")
+
     async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
-        cache, folder, script = self._site.cache, self._workspace.project, self._spec.script
+        cache, script = self._site.cache, self._spec.script
         try:
-            await asyncio.to_thread(self._workspace.create)
+            await asyncio.to_thread(self._workspace.create, self._spec.seed, project.outer_dotenv)
             self._evaluations.create(self._workspace.evaluations)
         except OSError as error:
             raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
-        if project.files:
+        folder = self._workspace.project
+        if project.files or project.folders:
             await cache.checkout(project, lambda: self._job.project_content(project), folder)
         extra = NOTEBOOK_PACKAGES if _is_notebook(script) else ()
-        building = cache.environment(folder, script, on_output=self._log.add_output, extra=extra)
-        return await stack.enter_async_context(building)
+        stored = await self._job.part(parts.VERSIONS)
+        earlier = None if stored is None else msgspec.json.decode(stored, type=Versions)
+        building = cache.environment(folder, script, on_output=self._log.add_output, extra=extra, earlier=earlier)
+        environment = await stack.enter_async_context(building)
+        if earlier is None or earlier.requirements != environment.versions.requirements:
+            await self._store(Delta(parts=[json_part(parts.VERSIONS, environment.versions)]))
+        for warning in environment.warnings:
+            self._log.add_note(f"warning: {warning}")
+        if withheld := [name for name in project.withheld if name not in (*self._spec.secrets, *self._spec.env)]:
+            self._log.add_note(f"withheld from .env: {', '.join(withheld)}")
+        return environment
+
+    def _dotenv_files(self, project: Project) -> list[Path]:
+        inner = [self._workspace.project / one.path for one in project.files if is_dotenv(one.path)]
+        return [*inner, self._workspace.root / ".env"]
 
     def _launch(self, environment: Environment, secrets: Mapping[str, str], gateway: AttemptGateway) -> Launch:
         spec, workspace = self._spec, self._workspace
@@ -316,6 +346,10 @@ class Execution:
         await self._writer.write(replace(delta, parts=[*delta.parts, json_part(parts.STATE, self._state)]))
 
 
+_UNSEEN = (
+    "no model response was recorded, so the budget did not apply to any; if the job called a model, it bypassed the "
+    "gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
+)
 _DIVERGED = (
     "warning: the script sends other requests than before, so it pays for them again; "
     "`meshnode runs wait` and the job's page show the first one that differs"

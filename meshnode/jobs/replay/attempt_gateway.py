@@ -22,6 +22,7 @@ from meshnode.jobs.replay.matcher import Matcher
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.sender import Sender
+from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.refused_runs import budget_error_on_hosts
 from meshnode.models.request_types import Answer, Call, Origin, with_changes
@@ -61,7 +62,6 @@ class AttemptGateway:
     def __init__(self, models: Models, mesh: Mesh, attempt: Attempt, journal: Journal) -> None:
         self._mesh = mesh
         self._models = models
-        self._own_models = models.with_keys(attempt.secrets)  # opens no endpoint
         self._opened_at = time.monotonic()
         self._journal = journal
         self._writer = attempt.writer
@@ -71,8 +71,9 @@ class AttemptGateway:
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
         self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
-        self._sender = Sender(models, attempt.secrets, self._interruption)
-        listener = Listener(self._respond, models, attempt.secrets, self._sender.offered)
+        variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
+        self._sender = Sender(models, variables, self._interruption)
+        listener = Listener(self._respond, models, variables, self._sender.offered)
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.report = ReplayReport(recorded=len(journal))
         self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, claim_s=CLAIM_S)
@@ -118,7 +119,7 @@ class AttemptGateway:
 
     async def _respond(self, call: Call, client: Client) -> Answer:
         """Return the recorded response to a request, or else a new one."""
-        call = with_changes(call, origin=replace(self._origin, trace=call.origin.trace))
+        call = with_changes(call, origin=replace(call.origin, run=self._origin.run))
         key = RequestKey(call, client.headers.get(CALLER_HEADER, b""), client.server, self._journal.notes.mask)
         try:
             recorded = await self._matcher.find(key)
@@ -198,7 +199,7 @@ class AttemptGateway:
         flight.finish(outcome)
 
     async def _upstreams_of(self, model: str) -> set[str]:
-        if not self._own_models.serves(model, self._sender.offered):
+        if not self._sender.is_own(model):
             return await self._models.upstream_names(model)
         vendor = vendor_of(model)
         return {model.removeprefix(f"{vendor.name}/") if vendor else model}

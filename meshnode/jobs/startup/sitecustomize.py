@@ -22,8 +22,9 @@ def _run_shadowed() -> None:
 
 
 if __name__ == "sitecustomize":
+    importlib.import_module("_meshnode_clients").install()
     if "_MESHNODE_JOB_SEED" in os.environ:
-        for _name in ("_meshnode_callers", "_meshnode_clients", "_meshnode_seeds", "_meshnode_tracebacks"):
+        for _name in ("_meshnode_callers", "_meshnode_seeds", "_meshnode_tracebacks"):
             importlib.import_module(_name).install()
         for _name in ("_meshnode_notes", "_meshnode_order"):
             importlib.import_module(_name).install()

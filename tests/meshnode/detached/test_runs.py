@@ -96,6 +96,7 @@ def lab(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 
 @pytest.mark.parametrize(("store", "copies"), [("", 2), ("shared", 1)])
+@pytest.mark.sweep
 async def test_another_node_finishes_the_run_of_a_dead_owner(lab: Lab, store: str, copies: int) -> None:
     owner = await lab.start("a", "b", "c", store=store, worker_threads=SLOTS)
     submitted = await owner.detached.evaluate("echo", EXAMPLES, name="nightly")
@@ -112,6 +113,7 @@ async def test_another_node_finishes_the_run_of_a_dead_owner(lab: Lab, store: st
     assert lab.count(store or "b") == lab.count(store or "c") == 40
 
 
+@pytest.mark.slow
 async def test_a_lost_copy_of_a_finished_run_is_replaced_and_pruning_removes_all(lab: Lab) -> None:
     lab.gate.set()
     run = await (await lab.start("a", "b", "c")).detached.evaluate("echo", EXAMPLES)
@@ -154,6 +156,7 @@ async def test_pause_resume_retry_and_cancel(lab: Lab, monkeypatch: pytest.Monke
     assert [(one.status, one.done) for one in await node.detached.list()] == [("cancelled", 0), ("done", 40)]
 
 
+@pytest.mark.slow
 async def test_an_optimisation_survives_its_owner(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership, "TAKEOVER_S", 60.0)  # a stall must not move the run before its owner stops
     owner = await lab.start("a", "b", "c", gossip_profile="lan", worker_threads=SLOTS)

@@ -145,6 +145,7 @@ async def test_timeout_includes_queueing() -> None:
         first.cancel()
 
 
+@pytest.mark.slow
 async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() -> None:
     async with (
         Stub(completion("a")) as one,
@@ -350,6 +351,7 @@ async def test_retries_do_not_multiply_across_nodes() -> None:
         assert len(stub.asked) == 4
 
 
+@pytest.mark.slow
 async def test_finished_requests_leak_no_objects() -> None:
     """Memory leaks are a common failure of model proxies."""
     async with Stub(chat_handler("a", "b")) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:

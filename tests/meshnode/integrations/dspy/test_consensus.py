@@ -51,6 +51,7 @@ def demos_of(program: Any) -> dict[str, list[dict[str, Any]]]:
     return {name: [demo.toDict() for demo in one.demos] for name, one in program.named_predictors()}
 
 
+@pytest.mark.slow
 def test_fewer_runs_are_made_if_fewer_are_wanted(mesh: meshnode.BlockingMesh, model: Model) -> None:
     request_counts = []
     for wanted in ({}, {"runs": 1}):
@@ -61,6 +62,7 @@ def test_fewer_runs_are_made_if_fewer_are_wanted(mesh: meshnode.BlockingMesh, mo
 
 
 @pytest.mark.usefixtures("four")
+@pytest.mark.slow
 def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
     mesh: meshnode.BlockingMesh, model: Model
 ) -> None:
@@ -91,6 +93,7 @@ def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
 
 
 @pytest.mark.usefixtures("four")
+@pytest.mark.slow
 def test_killing_a_cache_node_mid_evaluation_does_not_change_the_score(
     mesh: meshnode.BlockingMesh, nodes: Cluster, model: Model, ran_on_the_mesh: Callable[[], int]
 ) -> None:

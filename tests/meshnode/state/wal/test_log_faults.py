@@ -127,6 +127,7 @@ async def test_any_loss_after_a_clean_close_is_detected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("zeros", [0, 4096], ids=["closed", "with zeros ahead"])
 @pytest.mark.parametrize("bits", [1, 0xFF], ids=["one bit", "a byte"])
+@pytest.mark.sweep
 def test_a_flip_anywhere_is_damage_with_file_and_offset(three: Three, zeros: int, bits: int) -> None:
     for position in range(len(three.whole)):
         data = bytearray(three.whole) + bytes(zeros)
@@ -230,6 +231,7 @@ def test_a_last_segment_that_was_emptied_cut_short_or_removed_is_damage() -> Non
     assert caught.value.file == newest
 
 
+@pytest.mark.slow
 def test_power_lost_at_any_step_of_beginning_a_segment_loses_nothing() -> None:
     for step in range(12):
         for seed in range(8):
