@@ -37,7 +37,7 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
-from meshnode.jobs.workspace import STARTUP, Workspace, folder_name
+from meshnode.jobs.workspace import STARTUP, Workspace
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.service import Models
@@ -89,7 +89,7 @@ class Execution:
         self._writer = writer
         self._live = live
         self._job = JobReader.in_store(writer.store, run_id)
-        self._workspace = Workspace(site.folder / folder_name(run_id))
+        self._workspace = Workspace(site.folder / run_id)
         self._gateway: AttemptGateway | None = None
         self._activity = "preparing its files and packages"
         self._is_finishing = False  # the command has ended, or is being ended

@@ -17,7 +17,6 @@ import shutil
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
-from hashlib import blake2b
 from pathlib import Path
 
 from meshnode.core.host.user_directories import unix_user
@@ -117,14 +116,6 @@ class Workspace:
             FOLDER_VARIABLE: str(self.project),
             EVALUATIONS_VARIABLE: str(self.evaluations),
         }
-
-
-def folder_name(run_id: str) -> str:
-    """Return the name of a job's workspace. It has only digits, so it is equally many tokens long for every job.
-
-    Text splitters such as LlamaIndex's count a file's path, so its length in tokens decides where they cut.
-    """
-    return f"{int.from_bytes(blake2b(run_id.encode(), digest_size=7).digest()):018d}"
 
 
 def remove_leftovers(folder: Path) -> None:

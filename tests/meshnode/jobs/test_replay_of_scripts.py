@@ -97,9 +97,9 @@ async def run(lab):  # noqa: F811
 async def test_made_up_values_replay_as_this_attempts_unless_matching_is_exact(run):
     await run(MADE_UP, name="first")
     report, _ = await run(MADE_UP, reuse="first")
-    assert (report.replayed, report.masked, report.requested) == (11, 11, 0)
+    assert (report.replayed, report.masked, report.requested) == (11, 9, 0)  # a reuse has the same folder
     report, _ = await run(MADE_UP, reuse="first", exact_replay=True)
-    assert (report.replayed, report.requested, report.has_diverged) == (0, 11, True)
+    assert (report.replayed, report.requested, report.has_diverged) == (2, 9, True)
     assert "+messages[0].content: Repeat /" in report.difference
 
 

@@ -156,3 +156,9 @@ def choice(**message):
 )
 def test_a_response_needs_an_answer_in_any_format(usable, unusable):
     assert (usable.is_usable(), unusable.is_usable()) == (True, False)
+
+
+def test_a_path_matches_the_same_file_in_another_attempts_folder():
+    one, other = (OwnValues({"project": Path(path)}).mask(f"{path}/a.txt".encode()) for path in ("/x/1", "/y/22"))
+    assert one[0] == other[0]
+    assert b"/y/22/a.txt" in body({"text": "/x/1/a.txt"}).with_values(one[1], other[1], b"/y/22/a.txt")
