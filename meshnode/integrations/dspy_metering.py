@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -23,6 +22,7 @@ from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_upstream import is_mesh_model, key_of
 from meshnode.models.blocking_api import wait_for
+from meshnode.models.gateway_address import job_hook
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
 from meshnode.models.request_types import Call, Usage, UsageDetails
@@ -101,7 +101,7 @@ def _metering_node(lm: Any) -> NodeServices | None:
     node = dspy_provider.metering_node()
     is_exempt = (
         node is None
-        or _job_hook() is not None
+        or job_hook() is not None
         or is_mesh_model(lm)
         or isinstance(lm, dspy.utils.DummyLM)
         or has_mesh_key(lm)
@@ -109,16 +109,10 @@ def _metering_node(lm: Any) -> NodeServices | None:
     return None if is_exempt else node
 
 
-def _job_hook() -> Any:
-    """Return the module that sends all of this process's model requests to a job's gateway, if there is one."""
-    hook = sys.modules.get("_meshnode_redirect")
-    return hook if hook is not None and hook.GATEWAY else None
-
-
 @contextmanager
 def _as_inner_run() -> Iterator[None]:
     """Inside a job, have its gateway apply the budget of the current run too."""
-    if (hook := _job_hook()) is None or dspy_provider.metering_node() is None:
+    if (hook := job_hook()) is None or dspy_provider.metering_node() is None:
         yield
         return
     token = hook.inner_run.set(dspy_provider.current_origin().run)

@@ -184,16 +184,16 @@ class Execution:
             await self._store()  # before the first side effect
             ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
         if not gateway.report.recorded + gateway.report.requested + gateway.report.failed:
-            await self._warn_of_unseen_requests()
+            await self._warn_of_unseen_requests(is_success=not ending.reason)
         self._state.exit_code = ending.code
         if ending.reason:
             raise AppError(ending.reason)
 
-    async def _warn_of_unseen_requests(self) -> None:
+    async def _warn_of_unseen_requests(self, *, is_success: bool) -> None:
         mesh = self._site.mesh
         has_budget = mesh.state.machine.ledger.rules(account_of_run(self._run_id)) is not None
         if has_budget and await spent_on(mesh, self._run_id) is None:  # its remote programs are not recorded either
-            self._state.warning = _UNSEEN
+            self._state.warning = _UNSEEN if is_success else ""  # beside an error, it would mislead
             self._log.add_note(f"warning: {_UNSEEN}")
 
     async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:

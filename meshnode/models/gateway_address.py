@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
@@ -68,6 +70,12 @@ def past_proxies(*hosts: str) -> Mapping[str, str]:
         return {}
     value = ",".join(dict.fromkeys([*filter(None, named.split(",")), "localhost", "127.0.0.1", "::1", *hosts]))
     return {"NO_PROXY": value, "no_proxy": value}
+
+
+def job_hook() -> Any:
+    """Return the module that sends all of this process's model requests to a job's gateway, if there is one."""
+    hook = sys.modules.get("_meshnode_redirect")
+    return hook if hook is not None and hook.GATEWAY else None
 
 
 def worker_gateway_address() -> GatewayAddress:

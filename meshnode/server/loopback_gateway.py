@@ -10,7 +10,7 @@ from meshnode.gateway.api_key import new_key
 from meshnode.gateway.app import ModelGateway, Models
 from meshnode.gateway.authentication import GatewayKeys
 from meshnode.gateway.http.server import HttpServer
-from meshnode.models.gateway_address import GatewayAddress
+from meshnode.models.gateway_address import GatewayAddress, job_hook
 from meshnode.server.access_control import AccessControl
 from meshnode.server.credentials import Credentials
 
@@ -22,7 +22,10 @@ def loopback_gateway(models: Models, listener: socket.socket) -> tuple[HttpServe
     """
     key = new_key()
     server = gateway_server(ModelGateway(models, GatewayKeys(key)), listener)
-    return server, GatewayAddress.at(server.address, key)
+    address = GatewayAddress.at(server.address, key)
+    if (hook := job_hook()) is not None:
+        hook.own_gateways.add(address.base)
+    return server, address
 
 
 def gateway_server(gateway: ModelGateway, listener: socket.socket) -> HttpServer:

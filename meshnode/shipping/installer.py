@@ -38,6 +38,7 @@ _ARTIFACTS = ("build", "*.egg-info", "src/*.egg-info")
 async def install(needs: Requirements, entry: Path, downloads: Path, on_output: Callable[[bytes], None]) -> None:
     """Install the requirements into `entry`. downloads: uv's cache. Raises AppError with uv's message."""
     variables, flags = installer_settings(os.environ, has_own_index=needs.has_own_index)
+    variables["UV_LINK_MODE"] = "copy"  # NLTK, and so LlamaIndex, refuses to read a file that has several hard links
     uv = _Uv(needs.base, entry, variables | {"UV_CACHE_DIR": str(downloads), "NO_COLOR": "1"}, on_output)
     await uv.run("venv", "--quiet", "--no-project", "--python", needs.python, str(entry / VENV))
     overrides = entry / "overrides.txt"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 from bisect import bisect_right
@@ -15,6 +14,8 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 
 from meshnode.jobs.replay.own_values import OwnValue
+from meshnode.models.http_client.responses import AWS_EVENTS
+from meshnode.models.responses.other_formats import error_in, payloads_of
 from meshnode.models.responses.status import embedded_error, stream_status
 
 #: "events" are server-sent; "body" is JSON, lines of JSON or other text; "binary" is AWS's event stream, or unknown.
@@ -86,8 +87,8 @@ class RecordedResponse:
         """Yield the position and value of each JSON document in the body."""
         body = self.body
         if self.encoding == "binary":
-            with suppress(ValueError, RecursionError):
-                yield from list(_aws_payloads(body))
+            payloads = payloads_of(body, AWS_EVENTS)
+            yield from () if error_in(payloads) else (((at, at), one) for at, one in enumerate(payloads))  # never edited
             return
         if self.encoding == "body":
             with suppress(ValueError, RecursionError):
@@ -105,17 +106,6 @@ def _decode(data: bytes) -> Any:
         return msgspec.json.decode(data)
     except msgspec.DecodeError:
         return json.loads(data)  # which accepts lone surrogates and -Infinity
-
-
-def _aws_payloads(body: bytes) -> Iterator[tuple[tuple[int, int], Any]]:
-    """A frame has its length, its headers' length, a checksum, the headers, the payload and another checksum."""
-    at = 0
-    while at < len(body):
-        start, end = at + 12 + int.from_bytes(body[at + 4 : at + 8]), at + int.from_bytes(body[at : at + 4]) - 4
-        payload = _decode(body[start : max(start, end)])
-        is_wrapped = isinstance(payload, dict) and isinstance(payload.get("bytes"), str)
-        yield (start, end), _decode(base64.b64decode(payload["bytes"])) if is_wrapped else payload
-        at = end + 4
 
 
 def _has_answer(value: Any) -> bool:

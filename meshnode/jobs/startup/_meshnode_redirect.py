@@ -35,6 +35,8 @@ _PROBE_S = 0.2
 GATEWAY = os.environ.get(GATEWAY_VARIABLE, "")
 _GATEWAY_ORIGIN = GATEWAY.rpartition("/")[0] + "/"
 _DIRECT = os.environ.get(DIRECT_VARIABLE, "").split()
+#: The base URLs of meshnode's other gateways, which charge the job themselves: a worker's, and a client's own.
+own_gateways = {os.environ.get("_MESHNODE_MODELS_BASE") or _GATEWAY_ORIGIN}
 _listening: set[tuple[str, int]] = set()
 #: The run within the job, such as an evaluation, whose own budget applies to the current request.
 inner_run: contextvars.ContextVar[str] = contextvars.ContextVar("meshnode_inner_run", default="")
@@ -73,6 +75,8 @@ def is_candidate(method: str, url: str, content_type: str) -> bool:
     try:
         if url.startswith(_GATEWAY_ORIGIN):
             return method.upper() == "POST" and url != f"{GATEWAY}/{ROUTE}"
+        if url.startswith(tuple(own_gateways)):
+            return False
         path = urlsplit(url).path
         is_model_route = method.upper() == "POST" and may_be_model_path(path)
         if is_model_route and not path.strip("/"):  # do not read every upload to a root

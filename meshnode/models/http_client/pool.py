@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Awaitable, Mapping
 from ipaddress import ip_address
 from typing import Protocol
@@ -13,6 +12,7 @@ from urllib.request import getproxies, proxy_bypass
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import ConfigError, MeshError, RemoteError, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
+from meshnode.models.gateway_address import job_hook
 from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.http_client.plain_transport import PlainTransport
 from meshnode.models.http_client.responses import UpstreamResponse
@@ -170,7 +170,7 @@ def _is_same_server(base: SplitResult, target: SplitResult) -> bool:
 
 def _is_plain_and_direct(url: SplitResult) -> bool:
     """Return whether a URL needs neither TLS nor a proxy. A proxy could not reach this host's loopback servers."""
-    if url.scheme != "http" or "_MESHNODE_JOB_GATEWAY" in os.environ:  # inside a job, only httpx is hooked
+    if url.scheme != "http" or job_hook() is not None:  # inside a job, only httpx is hooked
         return False
     try:
         address = ip_address(url.hostname or "")
