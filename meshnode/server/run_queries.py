@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from consensus.machines.ledger import NANO
 from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
@@ -246,6 +247,12 @@ def _brief(row: Finished, labels: Collection[str] | None) -> dict[str, Any]:
     error = error_line(stored)
     cells = split_request(stored) if labels is None else split(stored.example, stored.prediction, labels)
     inputs, wanted, outputs = cells
+    if labels is None:
+        is_priced = all(use.priced >= use.answered for use in stored.uses)
+        data |= {
+            "cost_usd": sum(use.money for use in stored.uses) / NANO if is_priced else None,
+            "is_reused": row.is_reused,
+        }
     return {
         **data,
         "input": line_of(_isolated(inputs), CELL),

@@ -136,3 +136,44 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
     expect(page.locator("#about-figures")).to_contain_text("with another time, id or folder1")
     assert not page.locator("main img").count()
     assert not complaints
+
+
+def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, cluster, page, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    (project := tmp_path / "project").mkdir()
+    script = f"print('needle {MARKUP}')\nprint('hay\\n' * 200_000)\nask('hello')\nimport time\ntime.sleep(600)"
+    (project / "job.py").write_text(ASK.replace("small", "gpt-4o-mini") + script)
+    save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
+    cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
+    flags = ("--mesh-key", str(key), "--accept-apps", str(tmp_path / "apps"), "--provider", "openai")
+    host = cluster.start("host", app=None, arguments=flags)
+    options = ("--node", "host", "--budget-usd", "0.000001", str(project / "job.py"))
+    run_id = json.loads(cluster.meshnode("submit", "--json", *options).stdout)["run"]
+    token = cluster.meshnode("dashboard", "--token", "--node", "host").stdout.split()[-1]
+
+    page.goto(f"http://{host.http}/runs/{run_id}")
+    expect(page.locator("#about-state")).to_have_text("paused")
+    page.get_by_role("button", name="Resume").click()
+    page.get_by_label("Total budget in USD").fill("2")
+    page.get_by_label("Token", exact=True).fill("wrong")
+    page.get_by_role("button", name="Resume run").click()
+    expect(page.get_by_role("alert")).to_have_text("Invalid token for this node.")
+    assert cluster.json("runs", "status", run_id, "--node", "host")["status"] == "paused"
+    page.get_by_label("Token", exact=True).fill(token)
+    page.get_by_role("button", name="Resume run").click()
+    expect(page.locator("#about-figures")).to_contain_text("budget$2.00")
+    expect(page.locator("#grid .one")).to_contain_text(re.compile(r"\$0\.0\d+ · [\d.]+ m?s · gpt-4o-mini"))
+
+    expect(page.locator("#log-text")).not_to_contain_text("needle")
+    page.get_by_label("Search the log").fill("NEEDLE")
+    expect(page.locator("#log-matches")).to_contain_text(f"1: needle {MARKUP}")
+    assert not page.locator("main img").count()
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Download").click()
+    assert Path(download.value.path()).read_text().count("needle") == 2  # one for each attempt
+
+    page.get_by_role("button", name="Cancel", exact=True).click()
+    page.get_by_role("button", name="Cancel run").click()
+    expect(page.locator("#about-state")).to_have_text("cancelled")
+    expect(page.locator("#job-actions")).to_be_hidden()

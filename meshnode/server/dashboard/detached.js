@@ -65,16 +65,30 @@ function drawDetachedRuns() {
   return shown;
 }
 
-function confirmCancel(run) {
+function confirmCancel(run, done) {
+  const note = run.kind === "job" ? "Its responses and files stay." : "Its finished rows stay.";
+  confirmAction(run, "cancel", { verb: "Cancel", note: `${note} A cancelled run cannot be resumed.`, dismiss: "Keep run", done });
+}
+
+function confirmResume(run, done) {
+  const budget = make("input", { type: "number", min: "0", step: "any", placeholder: run.budget ? String(run.budget) : "none" });
+  const note = `It has spent ${usd(run.spent_usd ?? 0)}, which a new budget includes. Leave the field empty to keep the current one.`;
+  const body = () => (budget.value ? { budget_usd: Number(budget.value) } : {});
+  confirmAction(run, "resume", { verb: "Resume", note, dismiss: "Close", fields: [make("label", {}, "Total budget in USD ", budget)], body, done });
+}
+
+// Ask for the node's token, and post an action of a detached run. done: called after it has succeeded.
+function confirmAction(run, action, { verb, note, dismiss, fields = [], body = () => ({}), done }) {
   const field = make("input", { type: "password", autocomplete: "off", required: "" });
-  const error = make("p", { class: "error", role: "alert" }), keep = make("button", { type: "button", class: "quiet" }, "Keep run");
+  const error = make("p", { class: "error", role: "alert" }), keep = make("button", { type: "button", class: "quiet" }, dismiss);
   const form = make("form", {},
-    make("h3", { id: "cancel-run-title" }, `Cancel ${run.name || run.run}?`),
-    make("p", { class: "aside" }, "Its finished rows stay. A cancelled run cannot be resumed."),
+    make("h3", { id: "run-action-title" }, `${verb} ${run.name || run.run}?`),
+    make("p", { class: "aside" }, note),
+    ...fields,
     make("label", {}, "Token ", field),
     make("p", { class: "aside" }, "Run ", make("code", {}, "meshnode dashboard --token"), " to get this node's token. It is stored only in this tab."),
-    error, make("div", { class: "buttons" }, keep, make("button", { type: "submit" }, "Cancel run")));
-  const dialog = make("dialog", { "aria-labelledby": "cancel-run-title" }, form);
+    error, make("div", { class: "buttons" }, keep, make("button", { type: "submit" }, `${verb} run`)));
+  const dialog = make("dialog", { "aria-labelledby": "run-action-title" }, form);
   field.value = token;
   keep.addEventListener("click", () => dialog.close());
   dialog.addEventListener("close", () => dialog.remove());
@@ -82,10 +96,12 @@ function confirmCancel(run) {
     event.preventDefault();
     token = field.value.trim();
     try {
-      const response = await fetch(`/detached-runs/${encodeURIComponent(run.run)}/cancel`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: "{}" });
+      const response = await fetch(`/detached-runs/${encodeURIComponent(run.run)}/${action}`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify(body()) });
       if (response.status === 401) token = "";
-      if (response.ok) dialog.close();
-      else setText(error, response.status === 401 ? "Invalid token for this node." : (await response.json()).error.message);
+      if (response.ok) {
+        dialog.close();
+        done?.();
+      } else setText(error, response.status === 401 ? "Invalid token for this node." : (await response.json()).error.message);
     } catch {
       setText(error, "The node is not responding.");
     }

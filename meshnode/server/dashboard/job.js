@@ -3,6 +3,7 @@
 
 const LOG_POLL_MS = 1000;
 const LOG_TAIL = 512 << 10; // the page shows about this many bytes from the end
+const MAX_MATCHES_SHOWN = 1000;
 const MAX_FILES_SHOWN = 500;
 
 // Render terminal output as plain text: drop colour codes, and let a progress bar overwrite its line.
@@ -18,16 +19,27 @@ class JobPage {
     this.output = "";
     $("rows").classList.add("requests");
     setText($("rows-title"), "Requests and responses");
-    ["row", "", "last message", "model", "response"].forEach((name, i) => setText($("row-names").children[i], name));
+    ["row", "", "last message", "cost · time · model", "response"].forEach((name, i) => setText($("row-names").children[i], name));
     $("about-program").hidden = $("about-conditions").hidden = true;
     $("files").hidden = false;
     $("log").hidden = !this.isInMesh;
-    if (this.isInMesh) void this.followLog();
+    if (!this.isInMesh) return;
+    Object.assign($("log-download"), { href: `/jobs/${this.id}/log.txt`, download: `${this.id}.log` });
+    $("log-search").addEventListener("input", () => void this.searchLog());
+    // The page of a failed job has stopped following it.
+    const refresh = () => (this.status.status === "failed" ? location.reload() : void this.refresh(this.run));
+    $("job-resume").addEventListener("click", () => confirmResume(this.status, refresh));
+    $("job-cancel").addEventListener("click", () => confirmCancel(this.status, refresh));
+    void this.followLog();
   }
 
   async refresh(run) {
     const [status, result] = this.isInMesh ? await Promise.all([`/detached-runs/${this.id}`, `/jobs/${this.id}`].map(fetchJson)) : [];
     drawHeading(status ? { ...run, standing: status.status } : run);
+    Object.assign(this, { run, status });
+    $("job-resume").hidden = !["paused", "failed"].includes(status?.status);
+    $("job-cancel").hidden = !(status && isUnfinished(status));
+    $("job-actions").hidden = $("job-resume").hidden && $("job-cancel").hidden;
     $("about-reason").hidden = !status?.reason;
     setText($("about-reason"), status?.reason ?? "");
     const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
@@ -90,8 +102,27 @@ class JobPage {
     }
   }
 
+  // Search the whole log, of which the page shows only the end. It is fetched again only if it has grown.
+  async searchLog() {
+    const wanted = $("log-search").value.toLowerCase();
+    $("log-found").hidden = $("log-matches").hidden = !wanted;
+    $("log-text").hidden = Boolean(wanted);
+    if (!wanted) return;
+    if (this.whole?.size !== this.logSize || !this.whole) {
+      const read = (response) => (response.ok ? response.text() : Promise.reject(new Error(response.statusText)));
+      this.whole = { size: this.logSize, lines: fetch($("log-download").href).then(read).then((text) => terminalText(text).split("\n")) };
+    }
+    const lines = await this.whole.lines.catch(() => (this.whole = null));
+    if (wanted !== $("log-search").value.toLowerCase()) return;
+    const found = (lines ?? []).flatMap((line, at) => (line.toLowerCase().includes(wanted) ? [`${at + 1}: ${line}`] : []));
+    const count = `${formatNumber(found.length)} matching ${found.length === 1 ? "line" : "lines"}`;
+    setText($("log-found"), !lines ? "No copy of the job is reachable." : found.length > MAX_MATCHES_SHOWN ? `${count}; these are the first ${formatNumber(MAX_MATCHES_SHOWN)}` : count);
+    setText($("log-matches"), found.slice(0, MAX_MATCHES_SHOWN).join("\n"));
+  }
+
   appendLog({ text, size, active }) {
-    const notes = [active && "live", !size && "no output", size > LOG_TAIL && `only its end; for all of it: meshnode logs ${this.id}`];
+    const notes = [active && "live", !size && "no output", size > LOG_TAIL && "only its end is shown"];
+    this.logSize = size;
     setText($("log-note"), notes.filter(Boolean).join(" · "));
     if (!text) return;
     const log = $("log-text"), isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 20;
@@ -100,6 +131,9 @@ class JobPage {
     if (isAtEnd) log.scrollTop = log.scrollHeight;
   }
 }
+
+// Return the cell with a request's cost, time and model.
+const usageCell = (row) => [row.error ? "" : row.is_reused ? "reused" : row.cost_usd === null ? "price unknown" : row.cost_usd === undefined ? "" : usd(row.cost_usd), seconds(row.seconds), row.wanted].filter(Boolean).join(" · ");
 
 const isObject = (value) => value !== null && typeof value === "object";
 

@@ -251,7 +251,7 @@ function labelRow(element, index, row) {
   set(element, "aria-label", row ? `Example ${index}, score ${scoreText(score)}: ${row.input ?? ""}; expected ${row.wanted || "not specified"}; ${row.error ?? row.output ?? ""}` : `Example ${index}`);
   if ($("rows").matches(".requests")) set(element, "aria-label", `Request ${index}: ${row?.input ?? ""}; ${row?.error ?? row?.output ?? ""}`);
   setText(input, row?.input ?? "");
-  setText(wanted, row?.wanted ?? "");
+  setText(wanted, row && $("rows").matches(".requests") ? usageCell(row) : row?.wanted ?? "");
   setText(output, row ? `${row.truncated ? "[truncated] " : ""}${row.error ?? row.output ?? ""}` : "…");
 }
 
@@ -341,7 +341,7 @@ async function showComparison(before, after) {
     set(meter, "title", `${scoreText(from)} → ${scoreText(to)}`);
     set(element, "aria-label", `Example ${index}: score ${scoreText(from)} before, ${scoreText(to)} after`);
     setText(input, row?.input ?? "");
-    setText(wanted, row?.wanted ?? "");
+    setText(wanted, row && $("rows").matches(".requests") ? usageCell(row) : row?.wanted ?? "");
     setText(output, row ? `${isolate(row.error ?? row.output ?? "")} → ${isolate(row.later?.error ?? row.later?.output ?? "")}` : "…");
   });
   rows.onOpen = async (index) => {

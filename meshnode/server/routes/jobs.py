@@ -3,6 +3,7 @@
 POST /jobs                   a `JobRequest` as one JSON line, then the files' contents; responds 202 with the status
 GET  /jobs/RUN               the outcome so far: exit code, replay and result files
 GET  /jobs/RUN/log?offset=N  a piece of the output from a byte offset; a negative one counts from the end
+GET  /jobs/RUN/log.txt       all of the output so far
 GET  /jobs/RUN/files         the contents of all result files, concatenated in the order listed
 GET  /jobs/RUN/files/PATH    one result file
 """
@@ -57,6 +58,12 @@ async def get_log(request: Request) -> Response:
     return json_response({"run": job.id, "active": is_active, **msgspec.structs.asdict(await job.stored.log(offset))})
 
 
+async def download_log(request: Request) -> Response:
+    """Stream a job's whole output as text."""
+    job = await node_of(request).jobs.get(request.path_params["run"])
+    return StreamingResponse(job.logs(), media_type="text/plain", headers=_DOWNLOAD)
+
+
 async def get_files(request: Request) -> Response:
     """Stream one result file, or all of them."""
     job, path = (await node_of(request).jobs.get(request.path_params["run"])).stored, request.path_params.get("path")
@@ -91,6 +98,7 @@ ROUTES = [
     Route("/jobs", submit_job, methods=["POST"]),
     Route("/jobs/{run}", get_result),
     Route("/jobs/{run}/log", get_log),
+    Route("/jobs/{run}/log.txt", download_log),
     Route("/jobs/{run}/files", get_files),
     Route("/jobs/{run}/files/{path:path}", get_files),
 ]

@@ -29,7 +29,7 @@ RULES = {
         /data/runs /data/runs/{run} /data/runs/{run}/beside/{other} /data/runs/{run}/rows /data/runs/{run}/scores
         /data/runs/{run}/end /data/runs/{run}/records /data/runs/{run}/resolve /data/runs/{run}/search
         /detached-runs /detached-runs/{run} /detached-runs/{run}/result
-        /jobs/{run} /jobs/{run}/log /jobs/{run}/files /jobs/{run}/files/{path}
+        /jobs/{run} /jobs/{run}/log /jobs/{run}/log.txt /jobs/{run}/files /jobs/{run}/files/{path}
     """,
     ("session", "POST"): "/sign-in /sign-out",
     ("program", "POST"): "/programs/{name}",
