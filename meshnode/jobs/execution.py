@@ -366,7 +366,7 @@ async def _remote_budget_error(gateway: AttemptGateway) -> MeshError:
     """Wait until a budget rejects a request of the script's remote programs."""
     while True:
         await asyncio.sleep(REMOTE_BUDGET_S)
-        if (error := await gateway.remote_budget_error()) is not None:
+        if (error := await gateway.remote_budget_error(asks_all=False)) is not None:
             return error
 
 

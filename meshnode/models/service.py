@@ -153,10 +153,10 @@ class Models:
             answer = await request
         except BaseException as error:
             self._finished()
-            self._refused_runs.observe(call.origin.run, error)
+            await self._refused_runs.observe(call.origin.run, error)
             raise
         if answer.status >= 400:
-            self._refused_runs.observe(call.origin.run, answer)
+            await self._refused_runs.observe(call.origin.run, answer)
         answer.when_read(self._finished)
         if call.origin.mark:
             answer.when_read(partial(_count_task_cost, call))

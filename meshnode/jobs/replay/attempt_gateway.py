@@ -91,9 +91,11 @@ class AttemptGateway:
         """Wait until the script must be stopped. BudgetUsedUp pauses the job; StorageError or Unreachable queues it."""
         return await self._interruption.wait()
 
-    async def remote_budget_error(self) -> MeshError | None:
+    async def remote_budget_error(self, *, asks_all: bool = True) -> MeshError | None:
         """Return a budget error that the script's remote programs got in this attempt."""
-        return await budget_error_on_hosts(self._mesh, self._origin.run, time.monotonic() - self._opened_at)
+        return await budget_error_on_hosts(
+            self._mesh, self._origin.run, time.monotonic() - self._opened_at, asks_all=asks_all
+        )
 
     async def aclose(self) -> None:
         """Close the listener, and record the responses that are still on their way."""
