@@ -114,12 +114,21 @@ async def overhead(options):
         print(f"{name}: {median(samples):.2f} s ({median(samples) / median(direct) - 1:+.1%})")
 
 
+def stored_mb(mesh):
+    return sum(file.stat().st_size for file in mesh.folder.parent.rglob("*.db")) / 1e6
+
+
 async def replay(options):
     command, earlier = ["load.py", str(options.responses), str(CONNECTIONS)], None
     async with three_hosts(0) as mesh:
         for verb in ("recorded", "replayed"):
+            began, before_mb = time.monotonic(), stored_mb(mesh)
             job = await mesh.client.jobs.submit(command, folder=mesh.folder, reuse=earlier)
+            submitted_s = time.monotonic() - began
             _, seconds = await finish(job)
+            print(
+                f"submitted in {submitted_s:.2f} s; the stores grew by {stored_mb(mesh) - before_mb:.1f} MB;", end=" "
+            )
             earlier, peak_mb = job.id, max(peak_memory_mb(host.popen.pid) for host in mesh.hosts.values())
             print(f"{verb} {options.responses} responses at {options.responses / seconds:.0f} a second;", end=" ")
             print(f"the largest node peaked at {peak_mb:.0f} MB", flush=True)

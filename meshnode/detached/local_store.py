@@ -55,6 +55,10 @@ class LocalStore:
         """Return the next page of a run's parts, rows or history."""
         return await self.call(lambda store: store.read(run_id, section, after))
 
+    async def share_rows(self, run_id: str, source: str, limit: int) -> int:
+        """Give a new run the rows of another, and return the last index; see `SqlCopies.share_rows`."""
+        return await self.call(lambda store: store.share_rows(run_id, source, limit))
+
     async def fences(self) -> dict[str, int]:
         """Return the fencing token of each copy."""
         return await self.call(lambda store: store.fences())

@@ -40,6 +40,17 @@ class ReadCopy(Request[Delta], array_like=True, frozen=True):
     after: int = -1
 
 
+class ShareRows(Request[int], array_like=True, frozen=True):
+    """Gives an uploaded run the rows of `source` in the same store; see `SqlCopies.share_rows`."""
+
+    command: ClassVar[str] = "mesh.detached.share_rows"
+    reply: ClassVar[Any] = int
+
+    run_id: str
+    source: str
+    limit: int
+
+
 class AbortUpload(Request[bool], array_like=True, frozen=True):
     """Deletes the copy of a rejected submission. A copy that an owner has written to is unaffected."""
 

@@ -19,7 +19,15 @@ from consensus.machines.runs import ACTIVE, ClaimRun, ControlRun, Copy, ReportRu
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
-from meshnode.detached.messages import AbortUpload, IdentifyStore, LiveProgress, PollOwner, ReadCopy, WriteCopy
+from meshnode.detached.messages import (
+    AbortUpload,
+    IdentifyStore,
+    LiveProgress,
+    PollOwner,
+    ReadCopy,
+    ShareRows,
+    WriteCopy,
+)
 from meshnode.detached.placement import Placement
 from meshnode.detached.status import POLL_S, poll_owner
 from meshnode.detached.stored_status import StatusWriter
@@ -96,6 +104,7 @@ class RunOwnership:
         mesh.serve(IdentifyStore, lambda _message, _caller: store.identify())
         mesh.serve(ReadCopy, lambda message, _caller: store.read(message.run_id, message.section, message.after))
         mesh.serve(WriteCopy, self._on_write)
+        mesh.serve(ShareRows, lambda one, _caller: store.share_rows(one.run_id, one.source, one.limit))
         mesh.serve(AbortUpload, self._on_abort)
         mesh.serve(PollOwner, self._on_poll)
 

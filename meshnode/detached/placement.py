@@ -29,6 +29,7 @@ class Placement:
         self._stores: dict[str, tuple[int, StoreInfo]] = {}  # by node, with its incarnation
         self._failed_at: dict[str, float] = {}
         self._code_tags: Mapping[str, str] | None = None
+        self._preferred: Collection[str] = ()
 
     def for_code(self, tags: Mapping[str, str]) -> Placement:
         """Return the placement of a run that brings its own code, which needs a host with these tags.
@@ -37,6 +38,12 @@ class Placement:
         """
         narrowed = copy.copy(self)  # shares the caches
         narrowed._code_tags = tags
+        return narrowed
+
+    def preferring(self, copies: Collection[Copy]) -> Placement:
+        """Return the placement of a run that shares data with these copies."""
+        narrowed = copy.copy(self)
+        narrowed._preferred = {one.node for one in copies}
         return narrowed
 
     def of(self, record: RunRecord) -> Placement:
@@ -59,6 +66,7 @@ class Placement:
                 tags is not None and not can_run_code(one, tags),
                 rank(one) or STEADY,
                 _host(one) in hosts,
+                one.node_id not in self._preferred,
                 one.node_id not in voters,
                 one.node_id != me,
                 one.name,

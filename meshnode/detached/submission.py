@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import structlog
@@ -18,9 +19,10 @@ from meshnode.core.text.json_text import to_json
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached import inputs
 from meshnode.detached.execution import Engine
-from meshnode.detached.messages import AbortUpload, WriteCopy
+from meshnode.detached.messages import AbortUpload, ShareRows, WriteCopy
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import FORMAT, Placement
+from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
 from meshnode.detached.shipment import SHIPS_CODE, Shipment
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
@@ -125,20 +127,23 @@ class Submitter:
         total: Callable[[], int] | None = None,
         webhook: Part | None = None,
         placement: Placement | None = None,
+        reused: RowSource | None = None,
     ) -> None:
         """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
 
         The stored run is marked as detached, and gets the name and submitter of `spec`.
         webhook: the result of `webhook_part`, if the run posts notifications.
         total: called after the upload, for a run whose `spec.total` is unknown until then.
-        placement: for a run that only some hosts can execute.
+        placement: for a run that only some hosts can execute. reused: a run whose rows this one starts with.
 
         Raises InvalidInput, StorageError, Unreachable, NoLeader, OutcomeUnknown, and what `deltas` raises.
         """
         await self._check_format()
         marks = {"detached": True, MESH: self._engine.mesh_id, "by": spec.by} | ({NAME: spec.name} if spec.name else {})
         run = replace(run, settings=run.settings | storable(marks))
-        copies = await self._choose_copies(placement or self._placement)
+        earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
+        holders = () if earlier is None else earlier.copies
+        copies = await self._choose_copies((placement or self._placement).preferring(holders))
         is_proposed = False
         try:
             await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
@@ -146,6 +151,8 @@ class Submitter:
                 await self._upload(run.run_id, copies, delta)
             if webhook is not None:
                 await self._upload(run.run_id, copies, Delta(parts=[webhook]))
+            if reused is not None:
+                await reuse_rows(run, reused, [self._destination(run.run_id, one, reused, holders) for one in copies])
             spec = spec if total is None else replace(spec, total=total())
             is_proposed = True
             await self._mesh.state.propose(CreateRun(run.run_id, spec, copies, budget_usd))
@@ -155,6 +162,13 @@ class Submitter:
             if not (is_proposed and isinstance(error, asyncio.CancelledError)):
                 await request_all(self._mesh, (one.node for one in copies), AbortUpload(run.run_id), timeout_s=ABORT_S)
             raise
+
+    def _destination(self, run_id: str, copy: Copy, reused: RowSource, holders: tuple[Copy, ...]) -> Destination:
+        def share(limit: int) -> Awaitable[int]:
+            return self._mesh.request(copy.node, ShareRows(run_id, reused.run_id, limit))
+
+        is_complete = any(copy.store == one.store for one in holders)  # a copy that is not listed may be outdated
+        return Destination(partial(self._upload, run_id, (copy,)), share if is_complete else None)
 
     async def _submit(
         self,

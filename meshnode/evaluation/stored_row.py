@@ -80,8 +80,8 @@ def to_stored_row(finished: Finished) -> Row:
 def _packed_row(finished: Finished) -> Row:
     """Decode a row, leaving its example and prediction packed."""
     outcome = _decode(finished.outcome)
-    uses = () if outcome.details.account is None else outcome.details.account.uses
-    details = asdict(outcome.details)
+    account = _account_of(finished, outcome)
+    uses, details = () if account is None else account.uses, asdict(outcome.details) | {"account": account}
     return Row(finished.index, finished.score, outcome.prediction, outcome.error, outcome.node, uses=uses, **details)
 
 
@@ -100,18 +100,19 @@ def with_scores(finished: Finished, scored: Row) -> Finished:
     return replace(finished, score=scored.score, failed=scored.error is not None, outcome=_encode(outcome))
 
 
-def with_account(finished: Finished, account: Account) -> Finished:
-    """Return a stored row with another account."""
-    outcome = _decode(finished.outcome)
-    return replace(finished, outcome=_encode(replace(outcome, details=replace(outcome.details, account=account))))
-
-
 def account_of(finished: Finished) -> Account | None:
     """Return a row's model usage and steps without decoding its values."""
     try:
-        return _decode(finished.outcome).details.account
+        return _account_of(finished, _decode(finished.outcome))
     except UNDECODABLE:
         return _forward_row(finished).account
+
+
+def _account_of(finished: Finished, outcome: _Outcome) -> Account | None:
+    account = outcome.details.account
+    if account is None or not finished.is_reused:
+        return account
+    return Account([replace(use, priced=use.answered, money=0) for use in account.uses])
 
 
 def _forward_row(finished: Finished) -> Row:

@@ -6,7 +6,7 @@
     parts         the stored form of a job          reader       reads it from any copy
     log           the bounded, redacted output      files        result files
     job_secrets   encryption at rest                attempt      an execution's identity and storage
-    reuse         an earlier job's responses        workspace    an attempt's folders and variables
+    workspace     an attempt's folders and variables
     startup       code that runs inside the job     evaluations  the DSPy scores that it reports
     replay        the gateway that records          notebooks    runs a notebook, with `run_notebook`
 

@@ -8,6 +8,7 @@ import secrets
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Unpack
 
@@ -24,6 +25,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import can_run_code
+from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.jobs import parts
@@ -33,8 +35,8 @@ from meshnode.jobs.host import JobHost, no_host
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
 from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
+from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
-from meshnode.jobs.reuse import reused_deltas
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
@@ -125,7 +127,13 @@ class Jobs:
         spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
         deltas = _deltas(run, request, content, reused, keys)
         await self._detached.submitter.commit(
-            run, spec, request.budget_usd, deltas, placement=placement, webhook=webhook
+            run,
+            spec,
+            request.budget_usd,
+            deltas,
+            placement=placement,
+            webhook=webhook,
+            reused=reused and _rows_of(reused),
         )
         if self._mesh.me.role == "node":  # a client's log is its user's terminal
             audit("job.submit", target=run.run_id, by=spec.by)
@@ -146,6 +154,10 @@ class Jobs:
         run, reused = await self._new_run(packed.request)
         async for delta in _deltas(run, packed.request, _content(packed), reused, keys):
             await store.write(run.run_id, fence_of(0), msgspec.structs.replace(delta, run=run, creates=True))
+        if reused is not None:
+            is_elsewhere = self._mesh.state.machine.runs.get(reused.run_id) is not None  # a copy here may be outdated
+            share = None if is_elsewhere else partial(store.share_rows, run.run_id, reused.run_id)
+            await reuse_rows(run, _rows_of(reused), [Destination(partial(store.write, run.run_id, fence_of(0)), share)])
         me, stop, interrupted = self._mesh.me.node_id, stop or asyncio.Event(), Closed("interrupted")
         record = RunRecord(run.run_id, RunSpec(KIND, "", "", 0), (Copy((await store.identify()).id, me),), me, epoch=1)
         writer, job = (
@@ -252,6 +264,10 @@ def _as_job(handle: RunHandle) -> JobHandle:
     return handle
 
 
+def _rows_of(job: JobReader) -> RowSource:
+    return RowSource(job.run_id, job.responses)
+
+
 def _content(packed: Package) -> AsyncIterator[bytes]:
     return read_in_thread(project_chunks(packed.folder, packed.request.project))
 
@@ -273,7 +289,7 @@ async def _deltas(
     if reused is not None:
         if versions := await reused.part(parts.VERSIONS):
             yield Delta(parts=[Part(parts.VERSIONS, versions)])
-        async for delta in reused_deltas(reused):
-            yield delta
+        for page in await choice_pages(reused.part):
+            yield Delta(parts=[page])
     if request.secrets:  # last, so that an interrupted upload leaves none behind
         yield Delta(parts=[seal(keys, run.run_id, request.secrets)])

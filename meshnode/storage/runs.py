@@ -61,14 +61,22 @@ class Checkpoint(msgspec.Struct, frozen=True):
     state: bytes
 
 
-class Finished(msgspec.Struct, frozen=True):
-    """A finished example: `digest` is the hash of its input, and `outcome` is the serialized row."""
+#: A job's setting: the rows below this index are those of the job that it reuses, which has paid for them.
+REUSED_ROWS = "reused_rows"
+
+
+class Finished(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A finished example: `digest` is the hash of its input, and `outcome` is the serialized row.
+
+    is_reused: set when it is read; see `REUSED_ROWS`.
+    """
 
     index: int
     digest: bytes
     score: float
     failed: bool
     outcome: bytes
+    is_reused: bool = False
 
 
 class Scored(msgspec.Struct, array_like=True, frozen=True, gc=False):

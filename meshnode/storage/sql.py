@@ -21,10 +21,12 @@ from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import InvalidInput
+from meshnode.storage import shared_rows
 from meshnode.storage.copies import PRUNED
 from meshnode.storage.runs import (
     MAX_INDEX,
     PAGE_ROWS,
+    REUSED_ROWS,
     Checkpoint,
     Finished,
     Point,
@@ -213,44 +215,64 @@ class SqlRuns(Runs):
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Return the stored rows with an index above `after`, in order."""
-        beyond = sa.and_(_finished.c.run_id == run_id, _finished.c.index > after)
-        return _to_finished(self._read(run_id, _select_finished(beyond).limit(limit)))
+
+        def load(connection: Connection, of_span: sa.ColumnElement[bool], count: int) -> list[Any]:
+            query = _select_finished(sa.and_(of_span, _finished.c.index > after))
+            return _rows_of([query.limit(limit - count)], connection)
+
+        return _to_finished(*self._read_rows(run_id, load))
 
     def load_page(self, run_id: str, after: int, last: int, only: Sequence[int] | None) -> list[Finished]:
         """Return the next page of rows; see `runs.load_page`."""
         table = _finished.c
-        wanted = sa.and_(
-            table.run_id == run_id, table.index > after, *([] if only is None else [table.index.in_(only)])
-        )
-        sizes = sa.select(table.index, sa.func.length(table.outcome)).where(wanted, table.index <= last)
 
-        def load(connection: Connection) -> list[Any]:
-            self._find(connection, run_id)
+        def load(connection: Connection, of_span: sa.ColumnElement[bool], count: int) -> list[Any]:
+            if count:
+                return []
+            wanted = sa.and_(of_span, table.index > after, *([] if only is None else [table.index.in_(only)]))
+            sizes = sa.select(table.index, sa.func.length(table.outcome)).where(wanted, table.index <= last)
             with connection.execute(sizes.order_by(table.index).limit(PAGE_ROWS)) as found:  # reads no outcome
                 indexes = page_indexes(found)
             return (
                 _rows_of([_select_finished(sa.and_(wanted, table.index <= indexes[-1]))], connection) if indexes else []
             )
 
-        return _to_finished(self._run(load))
+        return _to_finished(*self._read_rows(run_id, load))
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
         """Return the scores of a range of rows; see `Runs`."""
         table = _finished.c
         query = sa.select(table.index, table.digest, table.score, table.failed).order_by(table.index)
-        query = query.where(table.run_id == run_id, table.index >= first, table.index <= last)
-        return [
-            Scored(index, bytes(digest), score, bool(failed))
-            for index, digest, score, failed in self._read(run_id, query)
-        ]
+        query = query.where(table.index >= first, table.index <= last)
+        rows, _ = self._read_rows(run_id, lambda connection, of_span, _: _rows_of([query.where(of_span)], connection))
+        return [Scored(index, bytes(digest), score, bool(failed)) for index, digest, score, failed in rows]
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
         """Return the stored rows with these indexes, in order."""
         wanted = sorted(set(indexes))
         lists = [wanted[at : at + MAX_IN_VALUES] for at in range(0, len(wanted), MAX_IN_VALUES)]
-        of_run = _finished.c.run_id == run_id
-        queries = [_select_finished(sa.and_(of_run, _finished.c.index.in_(each))) for each in lists]
-        return _to_finished(self._read(run_id, *queries))
+
+        def load(connection: Connection, of_span: sa.ColumnElement[bool], _: int) -> list[Any]:
+            return _rows_of(
+                [_select_finished(sa.and_(of_span, _finished.c.index.in_(one))) for one in lists], connection
+            )
+
+        return _to_finished(*self._read_rows(run_id, load))
+
+    def _read_rows(
+        self, run_id: str, load: Callable[[Connection, sa.ColumnElement[bool], int], list[Any]]
+    ) -> tuple[list[Any], int]:
+        """Return a run's rows, and its `REUSED_ROWS`. load: gets a span's filter, and the number of rows so far."""
+
+        def read(connection: Connection) -> tuple[list[Any], int]:
+            reused, rows = self._find(connection, run_id).settings.get(REUSED_ROWS, 0), list[Any]()
+            if not reused:
+                return load(connection, _finished.c.run_id == run_id, 0), 0
+            for span in shared_rows.spans_of(connection, run_id):
+                rows += load(connection, span.condition(_finished), len(rows))
+            return rows, reused
+
+        return self._run(read)
 
     def size(self, run_id: str) -> int:
         """Return a run's approximate size in bytes."""
@@ -413,12 +435,19 @@ def _put_finished(connection: Connection, run_id: str, rows: Sequence[Finished],
 
 
 def _delete(connection: Connection, run_id: str) -> None:
+    _lock_run(connection, run_id)
+    shared_rows.hand_over(connection, _finished, run_id)
     if sa.inspect(connection).has_table(_fences.name):
         # The tombstone tells the node to delete a detached run's other copy.
         connection.execute(_fences.update().where(_fences.c.run_id == run_id).values(fence=PRUNED))
         connection.execute(_parts.delete().where(_parts.c.run_id == run_id))
     for table in (_finished, _checkpoints, _points, _runs):
         connection.execute(table.delete().where(table.c.run_id == run_id))
+
+
+def _lock_run(connection: Connection, run_id: str) -> None:
+    """Keep a database server from sharing and deleting a run's rows concurrently."""
+    connection.execute(sa.select(_runs.c.run_id).filter_by(run_id=run_id).with_for_update())
 
 
 def _measure(run_ids: Sequence[str]) -> list[sa.Select[Any]]:
@@ -447,9 +476,10 @@ def _select_finished(where: sa.ColumnElement[bool]) -> sa.Select[Any]:
     return sa.select(*columns).where(where).order_by(table.index)
 
 
-def _to_finished(rows: Sequence[Any]) -> list[Finished]:
+def _to_finished(rows: Sequence[Any], reused: int) -> list[Finished]:
     return [
-        Finished(index, bytes(digest), score, failed, bytes(outcome)) for index, digest, score, failed, outcome in rows
+        Finished(index, bytes(digest), score, failed, bytes(outcome), 0 <= index < reused)
+        for index, digest, score, failed, outcome in rows
     ]
 
 

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from meshnode.errors import StorageError
-from meshnode.storage import sql
+from meshnode.storage import shared_rows, sql
 from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
 from meshnode.storage.runs import MAX_INDEX
 
@@ -39,7 +39,7 @@ class SqlCopies(sql.SqlRuns):
             is_server = connection.dialect.name == "postgresql"
             if is_server:
                 connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sql._LOCK)))
-            for table in (_identity, sql._fences, sql._parts):
+            for table in (_identity, sql._fences, sql._parts, shared_rows.TABLE):
                 connection.execute(sa.schema.CreateTable(table, if_not_exists=True))
             store_id = connection.execute(sa.select(_identity.c.id)).scalar()
             if store_id is None:
@@ -63,9 +63,11 @@ class SqlCopies(sql.SqlRuns):
                 raise StorageError(f"run {run_id} has a newer owner, or this copy of it was deleted")
             if (run := delta.run) is not None:
                 self._replace(connection, sql._runs, [sql._run_row(run)])
-            sql._put_finished(
-                connection, run_id, list({row.index: row for row in delta.rows}.values()), replaces_all=True
-            )
+            rows = list({row.index: row for row in delta.rows}.values())
+            if any(row.is_reused for row in rows):  # a backfill also sends those that this store shares
+                first_own = shared_rows.spans_of(connection, run_id)[-1].after + 1
+                rows = [row for row in rows if row.index >= first_own]
+            sql._put_finished(connection, run_id, rows, replaces_all=True)
             for table, items in ((sql._parts, delta.parts), (sql._checkpoints, delta.checkpoints)):
                 self._replace(connection, table, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in items])
             for point in delta.points:
@@ -76,6 +78,20 @@ class SqlCopies(sql.SqlRuns):
             self._run(write)
         except sa.exc.IntegrityError:
             raise StorageError(f"this copy of run {run_id} was deleted") from None
+
+    def share_rows(self, run_id: str, source: str, limit: int) -> int:
+        """Give a new run the successful rows of another up to an index; see `shared_rows.share`.
+
+        Raises StorageError unless the store has a copy of `source`.
+        """
+
+        def share(connection: Connection) -> int:
+            sql._lock_run(connection, source)
+            if connection.execute(sa.select(sql._fences.c.fence).filter_by(run_id=source)).scalar() in (None, PRUNED):
+                raise StorageError(f"this node has no copy of run {source}")
+            return shared_rows.share(connection, sql._finished, run_id, source, limit)
+
+        return self._run(share)
 
     def read(self, run_id: str, section: Section, after: int) -> Delta:
         """Return the next page of a run's parts, rows or history.

@@ -88,7 +88,9 @@ class RecordedResponse:
         body = self.body
         if self.encoding == "binary":
             payloads = payloads_of(body, AWS_EVENTS)
-            yield from () if error_in(payloads) else (((at, at), one) for at, one in enumerate(payloads))  # never edited
+            yield from (
+                () if error_in(payloads) else (((at, at), one) for at, one in enumerate(payloads))
+            )  # never edited
             return
         if self.encoding == "body":
             with suppress(ValueError, RecursionError):

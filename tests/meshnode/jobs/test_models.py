@@ -1,7 +1,10 @@
 """Model requests of submitted jobs: the budget, and replay after the host is lost."""
 
 import json
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
+
+import pytest
 
 from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.spending import spent_on
@@ -77,3 +80,43 @@ async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_
     assert server.asked[10].body == server.asked[11].body
     (output,) = (line for line in (await log_of(job)).splitlines() if line.startswith('["'))
     assert len(set(json.loads(output))) == 20
+
+
+@pytest.mark.slow
+async def test_a_reuse_shares_the_rows_in_each_store_and_outlives_the_earlier_job(lab):  # noqa: F811
+    def stored(name):
+        with closing(sqlite3.connect(lab.folder / f"{name}.db")) as connection:
+            return connection.execute("SELECT count(*) FROM meshnode_finished").fetchone()[0]
+
+    async with Stub(sample) as server:
+        await lab.start("a", models={"gpt-4o": {"base": server.base}})
+        first = await lab.submit(await lab.start("b"), CHAIN)
+        await first.wait()
+        node = await lab.start("c")
+        second = await lab.submit(node, CHAIN, reuse=first.id)
+        assert (await second.wait()).replay.replayed == 20
+        assert [stored(name) for name in "ab"] == [20, 20]
+        await first.delete()
+        await until(lambda: first.id not in lab_runs(lab, "a") | lab_runs(lab, "b"))
+        third = await lab.submit(node, CHAIN, reuse=second.id)
+        assert (await third.wait()).replay.replayed == len(server.asked) == 20
+
+
+def lab_runs(lab, name):  # noqa: F811
+    with closing(sqlite3.connect(lab.folder / f"{name}.db")) as connection:
+        return {run_id for (run_id,) in connection.execute("SELECT run_id FROM meshnode_runs")}
+
+
+@pytest.mark.slow
+async def test_a_host_reports_a_budget_error_to_the_running_job(lab):  # noqa: F811
+    async with Stub(sample) as server:
+        node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
+        hosts = {"a": node, "b": await lab.start("b")}
+        job = await lab.submit(node, budget_usd=0.01)
+        await started(job)
+        del hosts[(await job.progress()).owner]
+        body = json.dumps({"max_tokens": 100, "messages": [{"role": "user", "content": "?" * 100}]}).encode()
+        with suppress(BudgetUsedUp):
+            await hosts.popitem()[1].models.ask(Call("gpt-4o", "chat", body, origin=Origin(run=job.id)))
+        await until(lambda: job._record().status == "paused")
+    assert not server.asked

@@ -6,15 +6,16 @@ import asyncio
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from meshnode.core.text.redaction import registered_secrets
 from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.replay import attempt_gateway, journal
-from meshnode.jobs.reuse import reused_rows
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.storage.copies import Delta, fence_of
+from meshnode.storage.runs import REUSED_ROWS
 from tests.meshnode.jobs.replay.conftest import RUN, Job, chat, sample
 from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
 from tests.support.waiting import until
@@ -57,8 +58,8 @@ async def test_responses_are_readable_rows_and_replay_free_and_in_order(job: Job
 async def test_reused_responses_replay_and_cost_nothing(job: Job) -> None:
     async with job.attempt() as gateway:
         first = await chat(gateway)
-    rows = reused_rows((await job.store.read(RUN, "rows")).rows)
-    await job.store.write(RUN, fence_of(1), Delta(rows=rows))
+    run = (await job.store.read(RUN, "history")).run
+    await job.store.write(RUN, fence_of(1), Delta(replace(run, settings={REUSED_ROWS: 1})))
     async with job.attempt() as gateway:
         assert (await chat(gateway)).text == first.text
     assert [(use.priced, use.money) for row in await job.rows() for use in row.account.uses] == [(1, 0)]
