@@ -18,6 +18,7 @@ from meshnode.detached.placement import Placement
 from meshnode.errors import MeshError, StorageError
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import Delta, Section, fence_of
+from meshnode.storage.runs import REUSED_ROWS
 
 log = structlog.get_logger("meshnode.detached")
 
@@ -116,6 +117,9 @@ class CopyWriter:
         sections: tuple[Section, ...] = ("parts", "rows", "history")
         for section in sections:
             after: int | None = -(2**31)  # some parts have negative numbers
+            if section == "rows" and mirror.is_listed:  # it has had the reused rows since before it was listed
+                run = await self.store.call(lambda store: store.load_run(self._run_id))
+                after = run.settings[REUSED_ROWS] - 1 if run.settings.get(REUSED_ROWS) else after
             while after is not None and self._mirror is mirror:
                 async with self._writing:
                     page = await self.store.read(self._run_id, section, after)

@@ -18,6 +18,7 @@ from meshnode.storage.copies import Delta
 from meshnode.storage.runs import Finished, Scored
 
 PAGE_ROWS = 5000
+READ_AHEAD_ROWS = 256
 BATCH_BYTES = 4 << 20
 _INDEX_BYTES = 8
 
@@ -39,6 +40,8 @@ class Journal:
         self._unwritten: deque[tuple[Finished, asyncio.Future[None]]] = deque()
         self._writing: asyncio.Task[None] | None = None
         self._unread: dict[int, list[asyncio.Future[Finished]]] = {}
+        self._ahead: dict[int, Finished] = {}  # rows that a script will probably ask for next
+        self._ahead_until = -1
         self._reading: asyncio.Task[None] | None = None
         self.failures: Counter[bytes] = Counter()
         self.first_new_index = 0
@@ -90,6 +93,8 @@ class Journal:
 
     async def read(self, index: int) -> Finished:
         """Return a row. Concurrent reads share a query. Raises MeshError."""
+        if index in self._ahead:
+            return self._ahead.pop(index)
         row: asyncio.Future[Finished] = asyncio.get_running_loop().create_future()
         self._unread.setdefault(index, []).append(row)
         if self._reading is None or self._reading.done():
@@ -128,8 +133,17 @@ class Journal:
         return await self._attempt.store.call(lambda store: store.load_scores(run_id, first=first, last=last))
 
     async def _load_rows(self, indexes: list[int]) -> dict[int, Finished]:
-        rows = await self._attempt.store.call(lambda store: store.load_rows(self._attempt.run_id, indexes))
-        return {row.index: row for row in rows}
+        """Return these rows. If they continue the last ones, also read the page after them."""
+        run_id, call, highest = self._attempt.run_id, self._attempt.store.call, max(indexes)
+        found = {index: self._ahead.pop(index) for index in indexes if index in self._ahead}
+        if missing := [index for index in indexes if index not in found]:
+            found |= {row.index: row for row in await call(lambda store: store.load_rows(run_id, missing))}
+            if self._ahead_until < highest < min(self._ahead_until + READ_AHEAD_ROWS, self.first_new_index - 1):
+                page = await call(lambda store: store.load_page(run_id, highest, highest + READ_AHEAD_ROWS, None))
+                self._ahead = {row.index: row for row in page}
+                highest = page[-1].index if page else highest
+            self._ahead_until = max(self._ahead_until, highest)
+        return found
 
     async def _read_batches(self) -> None:
         while self._unread:
