@@ -6,6 +6,7 @@ prices.json supplements it with a few models that it lacks.
 from __future__ import annotations
 
 import re
+import time
 from datetime import UTC, datetime
 from functools import cache, lru_cache
 from pathlib import Path
@@ -25,6 +26,7 @@ RateTable: TypeAlias = list[tuple[int, Rates]]
 _PROPRIETARY = ("openai", "anthropic", "google", "x-ai")
 _OPEN_WEIGHTS = re.compile(r"gpt-oss|gemma|llama|qwen|deepseek|mistral|glm|kimi|minimax", re.I)
 _PREFIXES = {"gemini": "google", "vertex_ai": "google", "bedrock": "aws", "xai": "x-ai", "together_ai": "together"}
+_HUGGING_FACE = "https://router.huggingface.co/v1"
 #: Gemini's service tiers, for models that the list has no rates for.
 _GEMINI_TIERS = {"flex": 0.5, "priority": 1.8}
 
@@ -73,7 +75,18 @@ def find_listed(model: str, base: str | None = None) -> ListedModel | None:
     for provider, name in candidates:
         if provider in by_id and (info := by_id[provider].find_model(name, all_providers=providers)) is not None:
             return ListedModel(provider, info)
-    return _supplement().get(bare)
+    return _at_hugging_face(model) if base and base.startswith(_HUGGING_FACE) else _supplement().get(bare)
+
+
+def _at_hugging_face(model: str) -> ListedModel | None:
+    """Find "MODEL:HOST" at that host. Otherwise the router chooses one, so take the most expensive."""
+    from genai_prices.data_snapshot import get_snapshot
+
+    name, _, host = model.partition(":")
+    hosts = [one for one in get_snapshot().providers if one.id.startswith("huggingface_")]
+    found = [ListedModel(one.id, info) for one in hosts if (info := one.find_model(name)) is not None]
+    named = [one for one in found if one.provider == f"huggingface_{host}"]
+    return max(named or found, key=lambda one: sum(one.rates("", time.time())[-1][1].values()), default=None)
 
 
 @cache

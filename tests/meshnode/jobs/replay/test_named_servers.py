@@ -8,8 +8,10 @@ import json
 import httpx
 import pytest
 
+from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.spending import spent_on
+from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
 from tests.meshnode.jobs.replay.conftest import RUN, Job, chat
@@ -255,3 +257,10 @@ async def test_a_jobs_own_base_url_and_key_are_never_replaced_by_others(job: Job
     async with job.attempt(**secrets) as gateway:
         assert ("OPENAI_BASE_URL" in gateway.environment) == ("OPENAI_API_BASE" in gateway.environment) == is_routed
         assert ("OPENAI_API_KEY" in gateway.environment) == (not secrets)
+
+
+def test_hugging_faces_router_has_the_price_of_the_named_host_or_the_highest() -> None:
+    model, base = "meta-llama/Llama-3.3-70B-Instruct", "https://router.huggingface.co/v1/chat/completions"
+    chosen, named = (price_of(name, ModelSettings(base=base)) for name in (model, f"{model}:novita"))
+    assert named.listed.provider == "huggingface_novita"
+    assert chosen.input + chosen.output > named.input + named.output > 0
