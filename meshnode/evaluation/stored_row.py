@@ -81,7 +81,8 @@ def _packed_row(finished: Finished) -> Row:
     """Decode a row, leaving its example and prediction packed."""
     outcome = _decode(finished.outcome)
     account = _account_of(finished, outcome)
-    uses, details = () if account is None else account.uses, asdict(outcome.details) | {"account": account}
+    uses, details = () if account is None else account.uses, asdict(outcome.details)
+    details["account"] = account
     return Row(finished.index, finished.score, outcome.prediction, outcome.error, outcome.node, uses=uses, **details)
 
 

@@ -133,7 +133,7 @@ class Jobs:
             deltas,
             placement=placement,
             webhook=webhook,
-            reused=reused and _rows_of(reused),
+            reused=None if reused is None else _rows_of(reused),
         )
         if self._mesh.me.role == "node":  # a client's log is its user's terminal
             audit("job.submit", target=run.run_id, by=spec.by)
