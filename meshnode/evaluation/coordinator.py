@@ -34,6 +34,7 @@ from meshnode.evaluation.failures import budget_error_in_reply, budget_error_of
 from meshnode.evaluation.journal import Journal, RunJournal
 from meshnode.evaluation.options import NO_METRIC, EvaluateOptions
 from meshnode.evaluation.outage_handler import PROBE, GoodExamples, OutageHandler, nothing_succeeded
+from meshnode.evaluation.outages import summarize
 from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request, prepare
@@ -84,6 +85,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     pace: awaited before each send, retries included. lane: see `RunTask`.
     good_examples: shared by the trials of an optimization, where a trial in which nothing succeeds just scores 0.
     traced: rows keep their account, whose steps have the metric's feedback. Needs a journal.
+    repeats_server_failures: see `OutageHandler`.
     """
 
     pinned: Mapping[str, Any] | None = None
@@ -96,6 +98,7 @@ class Settings(EvaluationRequest, frozen=True, kw_only=True):
     lane: int | None = None
     good_examples: GoodExamples | None = None
     traced: bool = False
+    repeats_server_failures: bool = False
 
 
 async def evaluate(
@@ -215,6 +218,7 @@ class Evaluation:
             waits=settings.wait_out_outages,
             gives_up=settings.good_examples is None and not settings.predictions,
             only_scores=settings.predictions,
+            repeats_server_failures=settings.repeats_server_failures,
         )
         self._batches = ScoringBatches(self._pending, self._outages.add) if settings.predictions else None
         if settings.run_id:
@@ -373,6 +377,8 @@ class Evaluation:
         if (error := self._outages.hopeless) is not None and not self._done.done():
             if self._settings.wait_out_outages:
                 raise MeshError(nothing_succeeded(error))
+            if self._settings.repeats_server_failures:
+                raise MeshError(f"an outage did not end: {summarize(error)}; continue once the server is back")
             log.warning(nothing_succeeded(error))
             self.stop()
 

@@ -19,7 +19,7 @@ from meshnode.evaluation.scheduler.effects import Effect
 from meshnode.evaluation.scheduler.plan import Plan
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Reason
+from meshnode.recovery import Reason, Retry, category_of_name
 
 PROBE = -1  # a probe's index in the plan
 
@@ -45,6 +45,7 @@ class OutageHandler:
 
     pending: the evaluation's examples by index. options: those of its tasks. waits, gives_up: see `OutageDetector`.
     only_scores: the evaluation scores stored predictions, so probes must not run the program either.
+    repeats_server_failures: even without `waits`, hold the failures of servers and the network for a limited time.
     """
 
     def __init__(
@@ -58,8 +59,10 @@ class OutageHandler:
         waits: bool,
         gives_up: bool,
         only_scores: bool,
+        repeats_server_failures: bool = False,
     ) -> None:
-        self.detector = OutageDetector(waits=waits, gives_up=gives_up)
+        is_bounded = repeats_server_failures and not waits
+        self.detector = OutageDetector(waits=waits or is_bounded, gives_up=gives_up, is_bounded=is_bounded)
         self._plan = plan
         self._perform = perform
         self._pending = pending
@@ -99,10 +102,17 @@ class OutageHandler:
             pending.discard_prediction()  # it may be what the metric rejects, and the program may have been fixed
             self.detector.repeat(row.index)
             return False
-        if not self.detector.failed(row.index, error, _stage_of(row), self._clock()):
+        if not self.detector.failed(row.index, error, _stage_of(row), self._clock(), may_hold=self._may_hold(error)):
             return True
         pending.hold(row)
         return False
+
+    def _may_hold(self, error: TaskError) -> bool:
+        if self._waits:
+            return True
+        # Before any success, a rejected key or an unreachable server is more likely a wrong setting.
+        is_passing = category_of_name(error.code or error.type).retry is Retry.LATER
+        return is_infrastructure_failure(error) and (bool(self._good) or is_passing)
 
     def _error_of_further_metric(self, pending: PendingExample) -> TaskError | None:
         """Return the error of a further metric that has worked before. It fails no row, but may be an outage."""

@@ -36,6 +36,7 @@ HOPELESS_AFTER = 32  # failures without any success before scouts run
 SCOUTS = 32
 READ_AHEAD_S = 0.2  # lets the reader fill the backlog, from which scouts are drawn
 UNCONFIRMED_WAIT_S = 900.0  # the longest wait for an outage that no probe can confirm
+BOUNDED_WAIT_S, BOUNDED_UNCONFIRMED_WAIT_S = 900.0, 60.0  # with a probe and without; see `is_bounded`
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,12 +106,13 @@ class OutageDetector:
     """Decides when each example runs and when its failure is final. Report events, then perform what `step` returns.
 
     waits: hold failures and probe. Otherwise every failure is final, and only a hopeless run is detected.
-    gives_up: end a hopeless run.
+    gives_up: end a hopeless run. is_bounded: someone is waiting for the result, so a long outage ends the run too.
 
     The owner keeps `good` up to date: the number of successful examples that a probe can repeat.
     """
 
-    def __init__(self, *, waits: bool, gives_up: bool = True) -> None:
+    def __init__(self, *, waits: bool, gives_up: bool = True, is_bounded: bool = False) -> None:
+        self._is_bounded = is_bounded
         self._waits = waits
         self._gives_up = gives_up
         self._events = 0
@@ -180,7 +182,7 @@ class OutageDetector:
         for failure in self._held.values():
             failure.successes += failure.at <= started
 
-    def failed(self, index: int, error: TaskError, stage: Stage, now: float) -> bool:
+    def failed(self, index: int, error: TaskError, stage: Stage, now: float, *, may_hold: bool = True) -> bool:
         """Record an example's failure in this stage. Return True if it is held, and False if it is final."""
         started = self._running.pop(index)
         self._events += 1
@@ -188,7 +190,7 @@ class OutageDetector:
         self._streak += 1
         self._last_error = error
         self._has_predicted |= stage == "metric"
-        if not self._waits:
+        if not (self._waits and may_hold):
             return False
         if started < self._recovered_at:  # it began during the outage
             self._start(index)
@@ -332,6 +334,12 @@ class OutageDetector:
         self._cause = cause
         while limit_s is None or self._now - began < limit_s:
             longest_s = min(MAX_PROBE_DELAY_S, max(MAX_DELAY_S, (self._now - began) / 10))
+            if self._is_bounded and self._now - began > (BOUNDED_WAIT_S if probe else BOUNDED_UNCONFIRMED_WAIT_S):
+                if probe is None:
+                    break
+                self._actions.append(GiveUp(self._cause))
+                while True:
+                    yield
             delay_s, turn = backoff_delay(delay_s, longest_s, minimum=FIRST_DELAY_S), turn + 1
             yield from self._sleep(delay_s)
             if probe is not None and (turn % 4 or not self._held):

@@ -43,6 +43,7 @@ class RaceRunner(Generic[K]):
     parallel: the number of entrants to run concurrently; by default, enough for all slots.
     runs_ahead: whether idle slots may run examples that the race has not requested.
     can_afford: whether so many rows may start beside so many in flight. If none may, the race is cut short.
+    marks_failures: False lets a failed example count as a real score of 0.
 
     unbuilt: the error of each entrant whose program could not be built. It has been withdrawn.
     """
@@ -57,10 +58,12 @@ class RaceRunner(Generic[K]):
         parallel: int | None = None,
         runs_ahead: bool = True,
         can_afford: Callable[[int, int], bool] = lambda *_: True,
+        marks_failures: bool = True,
     ) -> None:
         self.unbuilt: dict[K, AppError] = {}
         self._race, self._entrants, self._order = race, entrants, order
         self._slots, self._parallel, self._runs_ahead, self._can_afford = slots, parallel, runs_ahead, can_afford
+        self._failed = math.nan if marks_failures else 0.0
         self._added = dict.fromkeys(entrants, 0)  # positions that the race has received
         self._started = dict.fromkeys(entrants, 0)
         self._stored = {key: len(one.rows) for key, one in entrants.items()}
@@ -117,7 +120,8 @@ class RaceRunner(Generic[K]):
         for key, entrant in self._entrants.items():
             following = (self._order[at] for at in range(self._added[key], len(self._order)))
             if indexes := list(takewhile(entrant.rows.__contains__, following)):
-                self._race.add(key, [entrant.rows[one].score for one in indexes], list(map(entrant.costs.get, indexes)))
+                scores = [self._failed if (row := entrant.rows[one]).error else row.score for one in indexes]
+                self._race.add(key, scores, list(map(entrant.costs.get, indexes)))
                 self._added[key] += len(indexes)
                 self._started[key] = max(self._started[key], self._added[key])
         return bool(ended)

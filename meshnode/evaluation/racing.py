@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from itertools import filterfalse
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 K = TypeVar("K", bound=Hashable)
@@ -24,6 +25,7 @@ GROWTH = 0.25  # a batch adds at least this share of the examples so far
 Z = 1.645
 PRIOR = 2.0  # imagined examples on which two entrants differ fully, so that early agreement proves little
 INDIFFERENCE = 0.005  # of the range of scores; it ends a race between equals
+TIE_BREAK = 1e-9  # puts a failure below a score of 0
 
 
 class Entrant(NamedTuple):
@@ -79,6 +81,15 @@ def _trails(own: Sequence[float], leader: Sequence[float], scale: float, size: i
     return mean + INDIFFERENCE > Z * math.sqrt((variance + PRIOR / count) / count * (1 - count / size))
 
 
+def failure_score(scores: Iterable[float]) -> float:
+    """Return what a failed example counts as beside these real scores.
+
+    That is 0, as in DSPy, unless some are negative. Then it lies below the lowest by the width of their range.
+    """
+    seen = {0.0, *scores}
+    return 2 * min(seen) - max(seen) if min(seen) < 0 else 0.0
+
+
 def shuffled(size: int, seed: int) -> list[int]:
     """Return the order in which all entrants see the examples. Data files are often sorted by label or difficulty."""
     return random.Random(f"race {seed}").sample(range(size), size)
@@ -88,6 +99,7 @@ class Race(Generic[K]):
     """The state of one race over `size` examples. Ties go to the earlier key.
 
     dropped: the keys that the rule has dropped, in that order. active: those for which it has last requested more.
+    A score of NaN marks a failed example, which the rule sees as worse than every real score.
     """
 
     def __init__(self, keys: Iterable[K], size: int, rule: Rule = drop_trailing) -> None:
@@ -99,6 +111,7 @@ class Race(Generic[K]):
         self._scores: dict[K, list[float]] = {key: [] for key in self._wanted}
         self._costs: dict[K, list[float | None]] = {key: [] for key in self._wanted}
         self._is_over = False
+        self._failure_score = -TIE_BREAK
 
     def add(self, key: K, scores: Sequence[float], costs: Sequence[float | None] | None = None) -> None:
         """Append results for a key's next examples. Those that are not wanted yet stay hidden until they are."""
@@ -111,6 +124,8 @@ class Race(Generic[K]):
             needed = ((key, range(len(self._scores[key]), end)) for key, end in self._wanted.items())
             if missing := {key: positions for key, positions in needed if positions}:
                 return missing
+            visible = (score for key, end in self._wanted.items() for score in self._scores[key][:end])
+            self._failure_score = failure_score(filterfalse(math.isnan, visible)) - TIE_BREAK
             step = self._rule({key: self.entrant(key) for key in self.remaining}, self.size)
             self.dropped += step.dropped
             more = {key: min(end, self.size) for key, end in step.wanted.items()}
@@ -131,7 +146,8 @@ class Race(Generic[K]):
     def entrant(self, key: K) -> Entrant:
         """Return a key's results, as far as the rule has requested them."""
         end = self._wanted[key]
-        return Entrant(self._scores[key][:end], self._costs[key][:end])
+        scores = [self._failure_score if math.isnan(score) else score for score in self._scores[key][:end]]
+        return Entrant(scores, self._costs[key][:end])
 
     @property
     def remaining(self) -> list[K]:

@@ -6,6 +6,7 @@
     demo_groups              diverse sets of demos, from which every search starts
     cost_rules, tradeoff     races that weigh cost; the table of score against cost
     state_precheck, estimate checks that candidates can be applied; the calls and dollars of a dry run
+    score_scale              the score of a failure and of a good demo, for a metric of any scale
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
     held_out, reserve        the test split and its score; the part of a dollar budget that is kept for them

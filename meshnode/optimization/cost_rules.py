@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Any
 
-from meshnode.evaluation.racing import Entrant, Step, drop_trailing, next_batch_end
+from meshnode.evaluation.racing import TIE_BREAK, Entrant, Step, drop_trailing, next_batch_end
 
 FIRST_BATCH = 8  # enough to sort the entrants by cost
 MIN_TO_CONFIRM = 32
@@ -25,11 +25,11 @@ def cheapest_on_target(entrants: Mapping[Any, Entrant], size: int, *, target: fl
     for key in sorted(entrants, key=lambda key: _cost(entrants[key])):
         scores = entrants[key].scores
         mean, count = fmean(scores), len(scores)
-        if 0 < target < 1 and 0 <= min(scores) <= max(scores) <= 1:
+        if 0 < target < 1 and -TIE_BREAK <= min(scores) <= max(scores) <= 1:
             variance = target * (1 - target)  # the largest possible at the target
         else:
             variance = fmean((score - mean) ** 2 for score in scores) + 1 / count
-        error, excess = math.sqrt(variance / count * (1 - count / size)), round(mean - target, 9)
+        error, excess = math.sqrt(variance / count * (1 - count / size)), round(mean - target, 8)
         if excess >= Z_CONFIRM * error and count >= min(MIN_TO_CONFIRM, size):
             return Step({}, [other for other in entrants if other != key])
         if excess >= -Z_RULE_OUT * error:

@@ -16,7 +16,7 @@ from meshnode.evaluation.comparison import compare
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.intervals import MeanInterval
-from meshnode.evaluation.racing import shuffled
+from meshnode.evaluation.racing import failure_score, shuffled
 from meshnode.evaluation.results import Row
 from meshnode.optimization.results import HeldOut
 from meshnode.storage.runs import Scored
@@ -68,8 +68,12 @@ def measure(test: Sequence[Example], base: Mapping[int, Row], best: Mapping[int,
     }
     if not paired:
         return None
+    failed = failure_score(row.score for rows in (base, best) for row in rows.values() if row.error is None)
     before, after = (
-        [Scored(index, digest, rows[index].score, rows[index].error is not None) for index, digest in paired.items()]
+        [
+            Scored(index, digest, failed if (row := rows[index]).error else row.score, row.error is not None)
+            for index, digest in paired.items()
+        ]
         for rows in (base, best)
     )
     comparison, interval = compare(before, after), MeanInterval()

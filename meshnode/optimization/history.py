@@ -12,6 +12,7 @@ After SIGKILL, checkpointed trials are reused, later ones are rebuilt from their
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -50,7 +51,7 @@ class History:
         self._run = run
         self._every = every
         self._recorded = scores
-        self._best = max(scores.values(), default=-1.0)
+        self._best = max(scores.values(), default=-math.inf)
         self._stored = dict(self.known)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
 

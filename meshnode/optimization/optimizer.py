@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Any, Unpack
@@ -25,7 +25,7 @@ from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
-from meshnode.evaluation.racing import Race, Rule, drop_trailing, score_all, shuffled
+from meshnode.evaluation.racing import Race, Rule, drop_trailing, failure_score, score_all, shuffled
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
@@ -47,6 +47,7 @@ from meshnode.optimization.results import (
     best_state,
     merge_failures,
 )
+from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest
 from meshnode.optimization.state_precheck import takes_no_state
 from meshnode.optimization.tradeoff import trade_offs
@@ -107,7 +108,9 @@ class Optimizer:
         self._max_trials = search.max_trials
         self._known = {} if history is None else history.known
         self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
-        self._runner = TrialRunner(mesh, program, request, run, self._run_id, pinned, self._report_soon)
+        self._runner = TrialRunner(
+            mesh, program, request, run, self._run_id, pinned, self._report_soon, self._space.version
+        )
         size = len(self._space.examples)
         races = request.race and self._space.version > 1 and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
@@ -224,13 +227,13 @@ class Optimizer:
         rivals = {best_of(self._trials()).number: self._best_rows} if self._best_rows is not None else {}
         async with self._opened(candidates) as own:
             entrants = rivals | {number: one for number, one in own.items() if not self._is_unbuilt(number)}
-            if not all(number in self.done for number in candidates):
-                try:
+            try:
+                if not all(number in self.done for number in candidates):
                     await self._run_race(Race(self._in_order(entrants), len(self._order), rule), entrants)
-                except BudgetUsedUp:
-                    await self._cap_dropped(entrants)
-                    raise
-                await self._cap_dropped(entrants)
+            except BudgetUsedUp:
+                await self._settle_scores(entrants)
+                raise
+            await self._settle_scores(entrants)
         if candidates:
             best = best_of(self._trials())
             self._best_rows = entrants.get(best.number) if best.scores else None
@@ -258,6 +261,7 @@ class Optimizer:
             parallel=self._request.parallel,
             runs_ahead=self._request.rate is None and self._rule is drop_trailing,
             can_afford=can_afford,
+            marks_failures=self._space.version > 2,
         )
         async with aclosing(runner.steps()) as steps:
             async for _ in steps:
@@ -279,6 +283,17 @@ class Optimizer:
                 await self._finish(replace(trial, dropped=False) if remaining == {number} else trial)
         self._give_up_if_hopeless()
 
+    async def _settle_scores(self, entrants: Collection[int]) -> None:
+        """After a race, rank failures below all real scores so far, and dropped trials below the winner."""
+        if failing := [one for one in self._trials() if one.failed_indexes]:
+            score = failure_score(real_scores(self.done.values()))
+            for trial in failing:
+                if (not trial.dropped or trial.number in entrants) and (
+                    rescored := with_failure_score(trial, score)
+                ) != trial:
+                    await self._finish(rescored)
+        await self._cap_dropped(entrants)
+
     async def _cap_dropped(self, numbers: Iterable[int]) -> None:
         """Keep a lucky first batch from outranking the winner, for strategies and readers that only compare scores."""
         if self._space.target is not None:  # higher scores than the winner's are expected
@@ -286,7 +301,7 @@ class Optimizer:
         trials = [self.done[number] for number in numbers if number in self.done]
         top = max((trial.score for trial in trials if not trial.dropped), default=0.0)
         for trial in trials:
-            if trial.dropped and trial.score >= top and trial.score:
+            if trial.dropped and trial.score >= top and (trial.score or top):
                 await self._finish(replace(trial, score=round(top - 0.01, 2) if top else 0.0))
 
     @asynccontextmanager
@@ -332,7 +347,7 @@ class Optimizer:
             await evaluation.run(indexes)
         except AppError as error:
             return self._unbuilt(number, candidate, len(indexes), error)
-        return self._runner.trial(number, candidate, evaluation, indexes)
+        return self._runner.trial(number, candidate, evaluation, indexes, self._trials())
 
     def _unbuilt(self, number: int, candidate: Candidate, examples: int, error: AppError) -> Trial:
         """Return the trial of a state with which the program cannot be built, unless no other state would do."""
@@ -340,9 +355,10 @@ class Optimizer:
             raise error
         if reason_of(error) == Reason.TAKES_NO_STATE and not self._may_select_model():
             raise takes_no_state(self._program) from None
-        return Trial(
+        trial = Trial(
             number=number, candidate=candidate, score=0.0, examples=examples, failed=examples, error=str(error)
         )
+        return replace(trial, failed_indexes=list(range(examples))) if self._space.version > 2 else trial
 
     async def _finish(self, trial: Trial) -> None:
         is_new = trial.number not in self._known
@@ -351,7 +367,8 @@ class Optimizer:
                 f"each example failed for a reason that no candidate can change: {trial.error}; fix it and start again"
             )
         if (target := self._space.target) is not None:
-            trial = replace(trial, meets_target=trial.is_scored and not trial.dropped and trial.score >= target)
+            is_usable = trial.is_scored and trial.failed < trial.examples
+            trial = replace(trial, meets_target=is_usable and not trial.dropped and trial.score >= target)
         self._running.pop(trial.number, None)
         self.done[trial.number] = trial
         if self._history is not None:
@@ -394,6 +411,7 @@ class Optimizer:
                 self._runner.close(evaluation)
             if again.failed < again.examples:
                 await self._finish(again)
+                await self._settle_scores(())
 
     async def _test_best(self) -> None:
         """Run the base and the best state on the test examples. If the budget ends, the finished pairs count."""

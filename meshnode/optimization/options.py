@@ -36,7 +36,7 @@ class OptimizationOptions(RunOptions, total=False):
     base: the initial state; by default, the promoted one. A resumed run keeps its own.
     parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all workers.
     rate: total program runs per second, including retries; None for no limit.
-    threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
+    threshold: the metric's minimum score for a teacher's prediction to become a demo; by default, one near the best.
     seed: seeds all random choices.
     checkpoint_every: the number of trials between two checkpoints.
     """
@@ -58,7 +58,7 @@ class OptimizationOptions(RunOptions, total=False):
     base: Any
     parallel: Annotated[int | None, INTEGER.or_none()]
     rate: Annotated[float | None, NUMBER.or_none()]
-    threshold: Annotated[float, NUMBER]
+    threshold: Annotated[float | None, NUMBER.or_none()]
     seed: int
     checkpoint_every: Annotated[int, INTEGER]
 

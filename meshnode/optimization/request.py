@@ -63,7 +63,7 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     base: State | None = None
     parallel: int | None = None
     rate: float | None = None
-    threshold: float = 1.0
+    threshold: float | None = None
     seed: int = 0
     checkpoint_every: int = 5
     metric: str | Metric = "exact"
@@ -100,7 +100,7 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
     if not 0 <= request.test_share < 0.5:
         raise InvalidInput(f"test_share must be at least 0 and below 0.5, not {request.test_share}")
-    if request.target is not None and not 1 <= request.target < math.inf:
+    if request.target is not None and not (1 <= request.target < math.inf or -math.inf < request.target < 0):
         raise InvalidInput(f"target is {request.target:g}; give a score in points, such as 85 for 85 % correct")
     if 1 < len(request.models) >= request.max_trials:
         raise InvalidInput(f"max_trials must be above the number of models, {len(request.models)}, to try them all")
@@ -268,7 +268,7 @@ def _resume_settings(request: OptimizationRequest, space: Space) -> dict[str, An
         "options": dict(request.options),
         "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
         "seed": request.seed,
-        "threshold": request.threshold,
+        "threshold": 1.0 if request.threshold is None and space.version < 3 else request.threshold,
         "max_demos": space.max_demos,
         "instructions": list(space.instructions),
         "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},

@@ -26,7 +26,7 @@ __all__ += ["best_of", "by_name", "digest", "domain_of", "domains"]
 #: A program's state in JSON's own types; see `meshnode.programs.app`. Never changed in place.
 State: TypeAlias = Mapping[str, Any]
 
-SEARCH_VERSION = 2  # stored with a run; see `Space.version`
+SEARCH_VERSION = 3  # stored with a run; see `Space.version`
 
 
 class OneOf(msgspec.Struct, frozen=True):
@@ -51,8 +51,9 @@ class Space:
 
     base: the starting state, and the first candidate. demos: labelled examples, of which a state holds at most
     `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
-    examples: the scoring set. version: 1 for a run that a release without racing started. Resuming replays the
-    strategy, so it must propose what it did then.
+    examples: the scoring set. version: lower for a run that an earlier release started. Resuming replays the
+    strategy, so it must propose what it did then. Version 1 does not race; 2 splits by whole rows, and scores a
+    failure 0.
     groups: draws diverse sets of demos; without it, they are drawn uniformly. models: the mesh models to choose among.
     target: if set, the cheapest state with this score is best.
     """
@@ -106,7 +107,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     examples: how many it was scored on. dropped: it left the race early, and cannot be the result.
     demos: for a collecting trial, the solved examples with their predicted fields.
     error: why the trial could not run (score 0), or the error of its first failed example.
-    failures: the number of failed examples by cause.
+    failures: the number of failed examples by cause. failed_indexes: those examples. They score 0, or less than every
+    real score if the metric has negative ones.
     scores: by index into `Space.examples`. feedback: the metric's feedback or the error, for the worst examples.
     cost_usd: the model cost of its examples. spent_usd: that of the whole run when it ended. None if unknown.
     meets_target: it was not dropped, and reached `Space.target`.
@@ -126,6 +128,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     cost_usd: float | None = None
     spent_usd: float | None = None
     meets_target: bool = False
+    failed_indexes: list[int] = []
 
     @property
     def mean(self) -> float:
@@ -139,9 +142,10 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
         return None if self.cost_usd is None or not succeeded else 1000 * self.cost_usd / succeeded
 
     @property
-    def rank(self) -> tuple[bool, float]:
+    def rank(self) -> tuple[bool, float, int]:
         """A sort key: trials that meet the target come first, by cost, and then the others, by score."""
-        return not self.meets_target, (self.usd_per_1000 or 0.0) if self.meets_target else -self.score
+        value = (self.usd_per_1000 or 0.0) if self.meets_target else -self.score
+        return not self.meets_target, value, len(self.failed_indexes)
 
     @property
     def is_scored(self) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
+import structlog
 
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
@@ -26,8 +27,11 @@ from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
+from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, State, Trial
 from meshnode.programs.state_validation import MODEL, split_model
+
+log = structlog.get_logger("meshnode.optimization")
 
 MAX_FEEDBACK, FEEDBACK_CHARACTERS = 16, 500  # per trial, and per example
 HEDGE_SAMPLES = 4  # a batch can be as small as 8 examples
@@ -72,11 +76,12 @@ class TrialRunner:
         run_id: str,
         pinned: Mapping[str, Any] | None,
         on_change: Callable[[], None],
+        version: int,
     ) -> None:
         self.spent: Spent | None = None
         self.warnings: set[str] = set()
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
-        self._pinned, self._on_change = pinned, on_change
+        self._pinned, self._on_change, self._version = pinned, on_change, version
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
         self._good_examples: defaultdict[str, GoodExamples] = defaultdict(
             GoodExamples
@@ -99,6 +104,7 @@ class TrialRunner:
             # Earlier releases stored the rows whose judge in this process ran out of budget as failed.
             retry_failed=callable(request.metric),
             wait_out_outages=request.wait_out_outages,
+            repeats_server_failures=True,
             keep_results=False,
             run_id=self._run_id,
             # Hedged requests would waste the rate limit.
@@ -168,19 +174,27 @@ class TrialRunner:
         """Why rows are slow, if that is known."""
         return next((batch.waiting for one in self._open for batch in one.running.values() if batch.waiting), None)
 
-    def trial(self, number: int, candidate: Candidate, evaluation: BatchedEvaluation, indexes: Iterable[int]) -> Trial:
-        """Summarize an evaluation's rows with these indexes."""
+    def trial(
+        self,
+        number: int,
+        candidate: Candidate,
+        evaluation: BatchedEvaluation,
+        indexes: Iterable[int],
+        earlier: Iterable[Trial] = (),
+    ) -> Trial:
+        """Summarize an evaluation's rows with these indexes. earlier: trials that show the metric's scale."""
         rows = [evaluation.rows[index] for index in sorted(indexes)]
         errors = [_feedback(row) for row in rows if row.error is not None]
         worst = heapq.nsmallest(MAX_FEEDBACK, filter(_feedback, rows), key=lambda row: row.score)
         costs = [evaluation.costs[row.index] for row in rows if row.index in evaluation.costs]
+        marks_failures = self._version > 2 and not candidate.collect
         return Trial(
             number=number,
             candidate=candidate,
             score=percent(sum(row.score for row in rows), len(rows)),
             examples=len(rows),
             failed=len(errors),
-            demos=self._solved(evaluation.examples, rows) if candidate.collect else [],
+            demos=self._solved(evaluation.examples, rows, earlier) if candidate.collect else [],
             error=errors[0] if errors else "",
             failures=merge_failures({error: 1} for error in errors),
             dropped=len(rows) < len(evaluation.examples),
@@ -188,14 +202,23 @@ class TrialRunner:
             feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
             cost_usd=round(math.fsum(costs), 9) if costs else None,
             spent_usd=None if self.spent is None else self.spent.usd,
+            failed_indexes=[row.index for row in rows if row.error is not None and marks_failures],
         )
 
-    def _solved(self, examples: Sequence[Mapping[str, Any]], rows: Sequence[Row]) -> list[dict[str, Any]]:
-        return [
+    def _solved(
+        self, examples: Sequence[Mapping[str, Any]], rows: Sequence[Row], earlier: Iterable[Trial]
+    ) -> list[dict[str, Any]]:
+        if (threshold := self._request.threshold) is None:
+            scores = [row.score for row in rows if row.error is None]
+            threshold = demo_threshold(scores, real_scores(earlier)) if self._version > 2 else 1.0
+        demos = [
             plain({**examples[row.index], **row.prediction})
             for row in rows
-            if row.error is None and row.score >= self._request.threshold and isinstance(row.prediction, Mapping)
+            if row.error is None and row.score >= threshold and isinstance(row.prediction, Mapping)
         ]
+        if not demos:
+            log.warning(f"none of the teacher's predictions scored {threshold:g}, so all demos are labelled examples")
+        return demos
 
     def _changed(self, evaluation: BatchedEvaluation) -> None:
         totals = [self.spent, *(batch.spent for batch in evaluation.running.values())]  # each is that of the whole run

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import queue
 import threading
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,6 +18,7 @@ from meshnode.account import Step
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.labels import split
 from meshnode.evaluation.metrics.step_feedback import values_of
+from meshnode.evaluation.racing import failure_score
 from meshnode.evaluation.results import Row, plain
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
@@ -59,6 +59,7 @@ class GepaThread:
     """One GEPA search. Call `next_request` and `respond` in turn, on the event loop.
 
     scores: those of `first` on the validation examples. patience: the steps without a promising child that end it.
+    perfect_score: minibatches with this score get no reflection. marks_failures: see `RaceRunner`.
     """
 
     def __init__(
@@ -71,11 +72,13 @@ class GepaThread:
         minibatch: int,
         patience: int,
         seed: int,
+        perfect_score: float,
+        marks_failures: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._requests: asyncio.Queue[Request | Exception | None] = asyncio.Queue()
         self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        adapter = _Adapter(self, scores)
+        adapter = _Adapter(self, scores, marks_failures=marks_failures)
         options = {
             "adapter": adapter,
             "reflection_strategy": adapter,
@@ -85,7 +88,7 @@ class GepaThread:
             "sampling_strategy": WideSampling(width, minibatch),
             "reflection_minibatch_size": minibatch,
             "stop_callbacks": lambda _: adapter.idle_steps >= patience,
-            "perfect_score": 1.0 if max(scores) <= 1 else math.inf,
+            "perfect_score": perfect_score,
             "track_best_outputs": False,
             "seed": seed,
         }
@@ -134,9 +137,11 @@ class _Adapter(BestNewChild):
 
     propose_new_texts = None  # GEPA would call it for one proposal at a time
 
-    def __init__(self, thread: GepaThread, first_scores: Sequence[float]) -> None:
+    def __init__(self, thread: GepaThread, first_scores: Sequence[float], *, marks_failures: bool) -> None:
         self._call = thread.call
         self._first_scores = first_scores
+        self._marks_failures = marks_failures
+        self._seen_scores = set(first_scores)
         self._are_parents = True
         self._chosen_parent: int | None = None
         self.idle_steps = 0
@@ -162,8 +167,10 @@ class _Adapter(BestNewChild):
             self._chosen_parent = None
             return [_batch_of(self._call(Validate(items[0][0], parent)))]
         results: list[list[Row]] = self._call(RunMinibatches(items, self._are_parents))
+        self._seen_scores.update(row.score for rows in results for row in rows if row.error is None)
+        failed = failure_score(self._seen_scores) if self._marks_failures else 0.0
         return [
-            _batch_of([row.score for row in rows], list(zip(examples, rows, strict=True)))
+            _batch_of([failed if row.error else row.score for row in rows], list(zip(examples, rows, strict=True)))
             for (_, examples), rows in zip(items, results, strict=True)
         ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
@@ -10,6 +11,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.results import Row
 from meshnode.optimization import mutation
 from meshnode.optimization.reflective import MINIBATCH, WIDTH
+from meshnode.optimization.score_scale import real_scores, tops_out_at_one
 from meshnode.optimization.search_space import Candidate, Space, State, Trial, best_of
 from meshnode.optimization.strategies import Overhead
 from meshnode.programs.state_validation import MODEL
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from meshnode.optimization.reflective.reflection_tasks import Reflection
 
 PATIENCE = 10
+PATIENCE_AT_ONE = 2  # if every score so far is 1, which is probably perfect
 DRAWS = 4  # further states to start from, if there are listed instructions or variables
 STEPS_PER_TRIAL = 1.2  # not every step has a promising child
 REFLECTION_TOKENS = 1500, 500  # a typical prompt and response
@@ -134,7 +137,13 @@ class Gepa:
         return free + [Candidate(mutation.draw(self._space, self._rng), note="drawn") for _ in range(count)]
 
     def _is_final(self, trial: Trial) -> bool:
-        return trial.meets_target or set(self._scores_of(trial)) == {1.0}
+        is_all_ones = set(self._scores_of(trial)) == {1.0}
+        return trial.meets_target or (is_all_ones and self._perfect_score(trial) == 1)
+
+    def _perfect_score(self, trial: Trial) -> float:
+        if self._space.version < 3:
+            return 1.0 if max(self._scores_of(trial)) <= 1 else math.inf
+        return 1.0 if tops_out_at_one(real_scores(self._trials)) else math.inf
 
     def _next_parent(self) -> Trial | None:
         """Return the best trial on a model that has had no search, and that could still become the result."""
@@ -161,7 +170,17 @@ class Gepa:
         unseen = [example for example in self._space.demos if example not in state.get("demos", ())]
         train = unseen if len(unseen) >= self._counts["minibatch"] else self._space.demos
         counts = self._counts | {"minibatch": min(self._counts["minibatch"], len(train))}
-        self._thread = GepaThread(texts, self._scores_of(first), train, **counts, seed=self._rng.getrandbits(32))
+        if set(real_scores(self._trials)) == {1.0} and self._space.version > 2:
+            counts["patience"] = min(counts["patience"], PATIENCE_AT_ONE)
+        self._thread = GepaThread(
+            texts,
+            self._scores_of(first),
+            train,
+            **counts,
+            seed=self._rng.getrandbits(32),
+            perfect_score=self._perfect_score(first),
+            marks_failures=self._space.version > 2,
+        )
         return self._thread
 
     async def _next_child(self, thread: GepaThread, side_runs: SideRunner) -> Candidate | None:
@@ -188,4 +207,4 @@ class Gepa:
         return texts if self._has_predictors else texts[ONLY]
 
     def _scores_of(self, trial: Trial) -> list[float]:
-        return [trial.scores.get(index, 0.0) for index in range(len(self._space.examples))]
+        return [trial.scores.get(index, trial.score / 100) for index in range(len(self._space.examples))]
