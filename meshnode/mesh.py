@@ -42,6 +42,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     accepts_apps: whether it runs code that members send; None for a release without jobs.
     default_cache: it holds a shard of the response cache without having been given a size.
     races: its release can take over an optimization that races its candidates.
+    splits_by_inputs: it can also take over one of search version 3.
     retiring: it was told to leave the mesh for good, as opposed to being stopped.
     applies_state_model: its release knows the key "mesh_model" of a program's state.
     offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.
@@ -78,6 +79,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     live_values: bool = False
     started: int = 0
     offers_digest: str = ""
+    splits_by_inputs: bool = False
 
 
 class MemberChange(msgspec.Struct, frozen=True):

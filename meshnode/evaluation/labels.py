@@ -16,6 +16,11 @@ _LABEL_NAME = re.compile(
 )
 
 
+def is_label_name(name: str) -> bool:
+    """Whether a field has a usual name for an expected output."""
+    return _LABEL_NAME.fullmatch(name) is not None
+
+
 def label_fields(rows: Iterable[Row], predicted: Collection[str] = ()) -> set[str]:
     """Return the fields of the examples that hold expected outputs, judging by a sample of a run's rows.
 
@@ -27,7 +32,7 @@ def label_fields(rows: Iterable[Row], predicted: Collection[str] = ()) -> set[st
     fields = {name for row in rows for name in row.example}
     returned = {*predicted, *(name for row in rows if isinstance(row.prediction, Mapping) for name in row.prediction)}
     shared = fields & returned
-    named = {name for name in fields if _LABEL_NAME.fullmatch(str(name))}
+    named = {name for name in fields if is_label_name(str(name))}
     matched = {name for row in rows if row.score > 0 for name in _matched_fields(row)}
     return next((labels for labels in (shared, named, matched) if labels and labels != fields), shared)
 

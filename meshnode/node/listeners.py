@@ -137,6 +137,7 @@ def record_of(
             outbound_only=config.outbound_only,
             accepts_apps=config.accept_apps is not None,
             races=True,
+            splits_by_inputs=True,
             live_values=True,
             default_cache=config.lm_cache is None and shard_bytes(config, has_programs=bool(programs)) > 0,
             applies_state_model=True,

@@ -9,7 +9,8 @@
     score_scale              the score of a failure and of a good demo, for a metric of any scale
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
-    held_out, reserve        the test split and its score; the part of a dollar budget that is kept for them
+    data_split               divides the examples by the program's inputs
+    held_out, reserve        the test set's score; the part of a dollar budget that is kept for them
     history, autosave        persist every trial and finished example
     optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 

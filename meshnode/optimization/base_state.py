@@ -1,16 +1,16 @@
-"""The state that an optimization starts from when none is given, and the search version of a resumed one."""
+"""The state that an optimization starts from when none is given, and the settings of a resumed one."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any
 
 from meshnode.evaluation.promoted_state import EMPTY, promotion_for_run, retained_promotions
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
-from meshnode.optimization.history import KIND, VERSION, load_trials
+from meshnode.optimization.history import KIND, load_trials
 from meshnode.optimization.search_space import State, digest
 from meshnode.programs.state_validation import MODEL
 from meshnode.storage import default_url, open_runs
@@ -37,12 +37,12 @@ async def default_base(
     return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
 
 
-async def stored_version(run_id: str, runs: Runs | str | None) -> int:
-    """Return the `Space.version` of a run to resume."""
+async def stored_settings(run_id: str, runs: Runs | str | None) -> Mapping[str, Any]:
+    """Return the settings of a run to resume."""
 
-    def read() -> int:
+    def read() -> Mapping[str, Any]:
         with _opened(runs) as store:
-            return int(resolve_run(store, run_id).settings.get(VERSION, 1))
+            return resolve_run(store, run_id).settings
 
     return await asyncio.to_thread(read)
 

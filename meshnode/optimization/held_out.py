@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from meshnode.core.serialization import pack
@@ -22,6 +22,7 @@ from meshnode.optimization.results import HeldOut
 from meshnode.storage.runs import Scored
 
 Example: TypeAlias = Mapping[str, Any]
+Key: TypeAlias = Callable[[Example], Hashable]
 
 MIN_TEST, MAX_TEST = 10, 1000  # examples to set aside; fewer show nothing, and more add little
 
@@ -29,7 +30,7 @@ MIN_TEST, MAX_TEST = 10, 1000  # examples to set aside; fewer show nothing, and 
 def split_off(
     pool: Sequence[Example], count: int, used: Iterable[Example], seed: int
 ) -> tuple[list[Example], list[Example]]:
-    """Split the pool into (the rest, up to `count` test examples that are not among `used`)."""
+    """Split the pool into (the rest, up to `count` test examples that are not among `used`); version 2."""
     copies: defaultdict[bytes, list[int]] = defaultdict(list)
     for index, example in enumerate(pool):
         copies[_identity(example)].append(index)
@@ -45,10 +46,11 @@ def split_off(
     return rest, _shuffled([pool[index] for index in sorted(chosen)])
 
 
-def unseen(test: Iterable[Example], used: Iterable[Example]) -> list[Example]:
-    """Return the test examples that are not among `used`."""
-    known = set(map(_identity, used))
-    return _shuffled([example for example in test if _identity(example) not in known])
+def unseen(test: Iterable[Example], used: Iterable[Example], key: Key | None = None) -> list[Example]:
+    """Return the test examples that are not among `used`, in the order to run them. key: identifies an example."""
+    key = key or _identity
+    known = set(map(key, used))
+    return _shuffled([example for example in test if key(example) not in known])
 
 
 def _shuffled(test: Sequence[Example]) -> list[Example]:
@@ -56,13 +58,16 @@ def _shuffled(test: Sequence[Example]) -> list[Example]:
     return [test[index] for index in shuffled(len(test), 0)]
 
 
-def measure(test: Sequence[Example], base: Mapping[int, Row], best: Mapping[int, Row]) -> HeldOut | None:
+def measure(
+    test: Sequence[Example], base: Mapping[int, Row], best: Mapping[int, Row], key: Key | None = None
+) -> HeldOut | None:
     """Compare the rows of two states, by index into `test`. Returns None without a pair.
 
-    As in `runs diff`, a pair is left out if a server or the network failed in it.
+    As in `runs diff`, a pair is left out if a server or the network failed in it. Examples with the same key
+    count as one piece of evidence.
     """
     paired = {
-        index: _identity(test[index])
+        index: str((key or _identity)(test[index])).encode()
         for index in sorted(base.keys() & best.keys())
         if not any(is_infrastructure_failure(rows[index].error) for rows in (base, best))
     }

@@ -105,6 +105,7 @@ class Optimizer:
     ) -> None:
         self._mesh, self._program, self._request, self._history = mesh, program, request, history
         self._space, self._strategy, self._test = search.space, search.strategy, search.test
+        self._key = None if search.inputs is None else search.inputs.key
         self._max_trials = search.max_trials
         self._known = {} if history is None else history.known
         self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
@@ -438,7 +439,7 @@ class Optimizer:
         finally:
             for evaluation in evaluations.values():
                 self._runner.close(evaluation)
-            self._held_out = held_out.measure(self._test, evaluations[0].rows, evaluations[best].rows)
+            self._held_out = held_out.measure(self._test, evaluations[0].rows, evaluations[best].rows, self._key)
 
     def _trials(self) -> list[Trial]:
         return [self.done[number] for number in sorted(self.done)]

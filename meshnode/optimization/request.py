@@ -15,7 +15,7 @@ import structlog
 
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.budget_check import warn_of_budget_gaps
+from meshnode.evaluation.budget_check import inspect_program, warn_of_budget_gaps
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import check_program_and_metric, validated
@@ -24,10 +24,11 @@ from meshnode.evaluation.request import PreparedRun, RunRequest, normalized
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization import registry
-from meshnode.optimization.base_state import default_base, on_listed_model, stored_version
+from meshnode.optimization.base_state import default_base, on_listed_model, stored_settings
+from meshnode.optimization.data_split import Inputs, find_inputs, take_demos, take_test
 from meshnode.optimization.demo_groups import group_demos
 from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
-from meshnode.optimization.held_out import Example, split_off, unseen
+from meshnode.optimization.held_out import Example, Key, split_off, unseen
 from meshnode.optimization.history import KIND, VERSION
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.reflective.precheck import check_reflection
@@ -42,6 +43,7 @@ from meshnode.storage.runs import NAME
 log = structlog.get_logger("meshnode.optimization")
 
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
+INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
 
 
 class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
@@ -79,6 +81,7 @@ class PreparedSearch(NamedTuple):
     strategy: Strategy
     test: Sequence[Mapping[str, Any]]
     max_trials: int
+    inputs: Inputs | None = None
 
 
 def optimization_request(program: str, options: Mapping[str, Any]) -> OptimizationRequest:
@@ -113,13 +116,14 @@ async def prepare(
     examples: Examples,
     request: OptimizationRequest,
     pins: Pins | None,
-    version: int = SEARCH_VERSION,
+    version: int | None = None,
     *,
     check_s: float | None = None,
 ) -> PreparedSearch:
     """Read the data, build the search space, and pin the base and the variables of a new run. Stores nothing.
 
-    version: of a new run; see `Space.version`. check_s: how long to wait for a worker to check the candidates.
+    version: the newest `Space.version` for a new run that other nodes may take over.
+    check_s: how long to wait for a worker to check the candidates.
 
     Raises InvalidInput (nothing to vary, candidates that cannot be applied, bad data, unknown strategy), UnknownMethod
     (no such model), Unreachable or NoLeader.
@@ -147,10 +151,27 @@ async def prepare(
         if instructions:
             log.warning(f"program {program!r} takes no instructions, so only variables and models are tried")
         train, max_demos, instructions = None, 0, ()
+    training = None if train is None else await read_all(train)
+    test = None if request.test is None else await read_all(request.test)
+    inputs = None
     if isinstance(request.run, str):
-        version = await stored_version(request.run, request.runs)
+        settings = await stored_settings(request.run, request.runs)
+        if (version := int(settings.get(VERSION, 1))) > 2:
+            inputs = Inputs(settings[INPUTS], settings.get(SEEN, ()))
+    elif (version := _version_for(mesh, version)) > 2:
+        described: dict[str, Any] = {}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(check_s):
+                found = await inspect_program(mesh, program, request.tags)
+                described = next((one for one in found if one.get("inputs")), {})
+        own_demos = {"demos": described.get("demos")}
+        inputs = find_inputs([*scored, *(test or ())], described.get("inputs"), [base, own_demos])
     reflects = request.strategy == "gepa"
-    scored, training, test = await _divide(scored, train, max_demos > 0 or reflects, request, version)
+    needs_train = max_demos > 0 or reflects
+    if inputs is None:
+        scored, training, test = _divide_by_rows(scored, training, test, needs_train, request, version)
+    else:
+        scored, training, test = _divide(scored, training, test, needs_train, request, inputs)
     has_groups = version > 1 and max_demos > 0 and bool(training)
     space = Space(
         base=dict(base),
@@ -191,36 +212,89 @@ async def prepare(
                 )
             max_trials = min(max_trials, size + 1)
     details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
+    if inputs is not None:
+        details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
     if pins and request.pin_variables and request.run is None:
         details[PINNED] = await pins.variables()
-    return PreparedSearch(PreparedRun(KIND, program, identity, details), space, strategy, test, max_trials)
+    return PreparedSearch(PreparedRun(KIND, program, identity, details), space, strategy, test, max_trials, inputs)
 
 
-async def _divide(
-    examples: list[Example], train: Examples | None, needs_train: bool, request: OptimizationRequest, version: int
+def _version_for(mesh: Mesh, newest: int | None) -> int:
+    if newest is None:
+        return SEARCH_VERSION
+    nodes = (one for one in mesh.members() if one.role == "node" and one.state != "left")
+    return newest if all(one.splits_by_inputs for one in nodes) else min(newest, 2)
+
+
+def _divide(
+    examples: list[Example],
+    train: list[Example] | None,
+    given_test: list[Example] | None,
+    needs_train: bool,
+    request: OptimizationRequest,
+    inputs: Inputs,
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Return the scoring set, the demo source and the test set."""
+    seen, is_halved = set(inputs.seen), train is None and needs_train
+    shown = [one for one in examples if inputs.key(one) in seen] if seen else []
+    pool = [one for one in examples if inputs.key(one) not in seen] if seen else examples
+    if not pool:
+        raise InvalidInput("every example is a demo of the base, which would copy its answer; give further examples")
+    if is_halved:
+        _require_two(examples)
+    elif shown:
+        log.warning(f"{len(shown)} examples are left out, because the base has them as demos")
+    half, test = len(examples) // 2, list[Example]()
+    if given_test is None:
+        most = half - request.max_demos if is_halved else half
+        pool, test = take_test(pool, inputs, request.test_share, most, train or ())
+    if is_halved:
+        share = (0.5 - request.test_share) / (1 - request.test_share)  # of what the test has left
+        count = max(request.max_demos, round(share * (len(examples) - len(test)))) if test else half
+        pool, train = take_demos(pool, inputs, count - len(shown), request.seed)
+        train += shown
+    if given_test is None:
+        return pool, train or [], unseen(test, ())
+    used = [*examples, *(train or ()), *(one for one in given_test if inputs.key(one) in seen)]
+    return pool, train or [], _unseen_part(given_test, used, inputs.key)
+
+
+def _divide_by_rows(
+    examples: list[Example],
+    train: list[Example] | None,
+    given_test: list[Example] | None,
+    needs_train: bool,
+    request: OptimizationRequest,
+    version: int,
+) -> tuple[list[Example], list[Example], list[Example]]:
+    """Divide the examples as search versions 1 and 2 do."""
     is_halved = train is None and needs_train
-    scored, training = (
-        _split(examples, request.seed) if is_halved else (examples, [] if train is None else await read_all(train))
-    )
-    if request.test is not None:
+    scored, training = _split(examples, request.seed) if is_halved else (examples, train or [])
+    if given_test is not None:
         if version == 1:
             raise InvalidInput(
                 "an earlier release started this run without a test set; leave it out, or start a new run"
             )
-        given = await read_all(request.test)
-        if not (test := unseen(given, [*scored, *training])):
-            raise InvalidInput("the test set has no example that the search does not use; give separate examples")
-        if len(test) < len(given):
-            log.warning(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
-        return scored, training, test
+        return scored, training, _unseen_part(given_test, [*scored, *training], None)
     count = int(request.test_share * len(examples)) if version > 1 else 0
     if is_halved:
         training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
     else:
         scored, test = split_off(scored, count, training, request.seed)
     return scored, training, test
+
+
+def _unseen_part(given: Sequence[Example], used: Sequence[Example], key: Key | None) -> list[Example]:
+    if not (test := unseen(given, used, key)):
+        raise InvalidInput("the test set has no example that the search does not use; give separate examples")
+    if len(test) < len(given):
+        log.warning(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
+    return test
+
+
+def _require_two(examples: Sequence[Example]) -> None:
+    if len(examples) < 2:
+        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
 
 
 def _without_repeats(strategy: Strategy, space: Space, request: OptimizationRequest) -> Strategy:
@@ -250,8 +324,7 @@ async def _takes_state(mesh: Mesh, program: str, request: OptimizationRequest) -
 
 def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
     """Split examples into (scoring set, demo source)."""
-    if len(examples) < 2:
-        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
+    _require_two(examples)
     order = random.Random(seed).sample(range(len(examples)), len(examples))
     training = set(order[: len(examples) // 2])
     return (

@@ -120,13 +120,15 @@ class Programs:
     def describe(self, name: str, state: bytes | None) -> dict[str, Any]:
         """Build a program and describe it. Raises as `build` does.
 
-        gaps: its requests that no budget can limit. instructions, predictors: None unless its adapter knows them.
+        gaps: its requests that no budget can limit. The others are None unless its adapter knows them.
         """
         function = self.build(name, state).function
         return {
             "gaps": budget_gaps_of(function, self._app.programs[name]),
             "instructions": getattr(function, "find_instructions", lambda: None)(),
             "predictors": msgspec.to_builtins(getattr(function, "find_predictors", lambda: None)()),
+            "inputs": getattr(function, "find_inputs", lambda: None)(),
+            "demos": getattr(function, "find_demos", lambda: None)(),
         }
 
     def _now(self, name: str) -> _Declared:

@@ -100,7 +100,7 @@ def test_a_budget_that_ends_in_a_race_still_gives_a_tested_leader(mesh):
     assert found["complete"] is False
     assert 100 < model.total - before <= 170
     assert found["best"] > 0
-    assert found["held_out"]["examples"] == 15
+    assert found["held_out"]["examples"] == 17
     assert next(one for one in found["trials"] if one["number"] == found["best"])["examples"] == found["examples"]
 
 

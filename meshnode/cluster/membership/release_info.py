@@ -32,6 +32,7 @@ _TRAIT_LETTERS = {
     "applies_state_model": "e",
     "races": "z",
     "live_values": "v",
+    "splits_by_inputs": "i",
 }
 _ACCEPT_LETTERS = {True: "x", False: "s"}
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
@@ -62,6 +63,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     applies_state_model: bool = False
     races: bool = False
     live_values: bool = False
+    splits_by_inputs: bool = False
     offers_digest: str = ""
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:

@@ -19,6 +19,7 @@ import dspy
 from meshnode import account
 from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.table_export import plain
 from meshnode.integrations.dspy import demos, internals, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
@@ -103,8 +104,8 @@ class ServedProgram:
         served._take(self._built.variant(change, dspy.Module))
         if wanted is None:
             return served
-        plain = served._inputs_of, served._minimal_context
-        whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, *plain, self._classes)
+        helpers = served._inputs_of, served._minimal_context
+        whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, *helpers, self._classes)
         attempts = served._built.around(whole)
         return lambda inputs: attempts.fresh()(inputs)
 
@@ -118,6 +119,14 @@ class ServedProgram:
     def find_instructions(self) -> str | dict[str, str]:
         """Return the instructions that an optimizer may rewrite."""
         return state.instructions_of(self._module)
+
+    def find_inputs(self) -> list[str]:
+        """Return the fields of an example that the program takes."""
+        return list(self._takes())
+
+    def find_demos(self) -> list[Any]:
+        """Return the demos that the program was built with, as JSON values."""
+        return [plain(dict(demo)) for one in named_predictors(self._module).values() for demo in one.demos]
 
     def find_predictors(self) -> list[Predictor]:
         """Describe the predictors, for the checks and estimates that precede an optimization."""

@@ -52,7 +52,7 @@ async def test_it_optimises_in_this_process_and_the_run_can_be_shown(meshnode: C
     options = ("--metric", "exact", "--strategy", "beam", "--option", "width=2", "--option", "branches=3")
     outcome = await meshnode.run(
         "optimize", "nearest", str(data), *options, "--max-trials", "10", "--demos", "6", "--vary", "warmth",
-        "--app", "own:app", "--runs", store, "--out", "best.json",
+        "--app", "own:app", "--runs", store, "--out", "best.json", "--random-seed", "1",
     )  # fmt: skip
     assert outcome.code == 0, outcome.err
     assert "base 0.00" in outcome.out

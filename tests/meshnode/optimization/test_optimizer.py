@@ -32,7 +32,7 @@ async def improve(program: Program, **options: Any) -> OptimizationResult:
 @pytest.mark.parametrize("strategy", ["random", "bootstrap", "beam", "genetic"])
 async def test_a_better_state_is_found(strategy: str) -> None:
     result = await improve(Program(), strategy=strategy)
-    assert (result.base_score, result.train, result.examples) == (0.0, 15, 30)
+    assert (result.base_score, result.train, result.examples) == (0.0, 13, 25)
     assert result.score >= 50.0
     assert result.trials[result.best].candidate.state == result.state
     assert len(result.trials) == 12
@@ -53,7 +53,7 @@ async def test_variables_are_varied_without_demos() -> None:
     base = {"demos": demos, "variables": {"skew": 30}}
     skews = domains({"skew": Range(-30, 30)}, [])
     result = await improve(Program(), base=base, max_demos=0, variables=skews, strategy="beam", budget=40)
-    assert (result.train, result.examples) == (0, 45)
+    assert (result.train, result.examples) == (0, 34)
     assert result.base_score < 20.0
     assert result.score == 100.0
     assert result.state["demos"] == demos
@@ -83,7 +83,7 @@ async def test_equal_states_are_run_once(monkeypatch: pytest.MonkeyPatch) -> Non
     result = await improve(program, base=base, max_demos=0, variables=domains({"skew": [0, 1]}, []), **options)
     assert len(result.trials) == 12
     assert max(program.runs.values()) == 1
-    assert result.evaluated == sum(program.runs.values()) == 3 * 60, "the base, and each value once"
+    assert result.evaluated == sum(program.runs.values()) == 3 * 59, "the base and each value once, without the demo"
 
 
 async def test_unbuildable_state_fails_only_its_trial() -> None:
@@ -121,7 +121,7 @@ async def test_setup_error_aborts_after_the_base_trial() -> None:
 
     with pytest.raises(MeshError, match=r"no candidate can change: LMAuthError: the key is refused; fix it"):
         await improve(program := Locked())
-    assert len(program.runs) == 30, "each example, for the program as it is"
+    assert len(program.runs) == 25, "each example, for the program as it is"
     result = await improve(Locked(), variables=domains({"model": ["a", "b"]}, []))
     assert len(result.trials) == 12, "another value may have another key"
 

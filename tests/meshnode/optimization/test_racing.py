@@ -20,10 +20,10 @@ def test_trailing_candidates_are_dropped_and_never_outrank_the_winner():
     reports = []
     result = (program := Chance()).simulate(SKILLS, 200, on_progress=reports.append)
     winner = result.trials[result.best]
-    assert (result.state, winner.examples, result.trials[0].examples) == ({"variables": {"skill": 90}}, 150, 150)
+    assert (result.state, winner.examples, result.trials[0].examples) == ({"variables": {"skill": 90}}, 142, 142)
     assert [trial.number for trial in result.trials if not trial.dropped] == [0, result.best]
     assert max(trial.score for trial in result.trials) == result.score == winner.mean
-    assert result.evaluated <= program.runs.total() < 0.45 * 150 * len(result.trials)
+    assert result.evaluated <= program.runs.total() < 0.45 * 142 * len(result.trials)
     assert {one.status for progress in reports for one in progress.trials} == {"running", "dropped", "done"}
     assert reports[-1].done == reports[-1].budget == 13
 
@@ -64,7 +64,7 @@ def test_strategy_sees_each_example(monkeypatch):
     _, (poor, examples), (good, _) = learned
     assert (poor.dropped, poor.scores) == (True, dict.fromkeys(poor.feedback, 0.0))
     assert poor.feedback == {index: f"{examples[index]['n']} is wrong" for index in poor.scores}
-    assert (good.dropped, good.scores, good.feedback) == (False, dict.fromkeys(range(60), 1.0), {})
+    assert (good.dropped, good.scores, good.feedback) == (False, dict.fromkeys(range(len(examples)), 1.0), {})
 
 
 @pytest.mark.parametrize("cut_at", [150, 330])
@@ -90,7 +90,7 @@ async def test_race_resumes_on_another_mesh_with_the_same_outcome(cut_at, tmp_pa
 def test_report_leads_with_the_held_out_score(capsys):
     result = (program := Chance()).simulate([10, 95], 200)
     held_out = result.held_out
-    assert (held_out.examples, held_out.established) == (50, True)
+    assert (held_out.examples, held_out.established) == (58, True)
     assert held_out.interval[0] < 95 < held_out.interval[1]
     assert held_out.difference == held_out.score - held_out.base_score
     assert len({n for _, n in program.runs}) == result.examples + held_out.examples == 200

@@ -1,0 +1,111 @@
+"""Divides examples by the program's inputs, so that no input is on two sides. No I/O.
+
+A hash of its inputs decides whether an example is for testing. So a search on a grown file, or with another seed,
+keeps the test examples of earlier ones, and never tests on what those have learned from.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from meshnode.core.serialization import pack
+from meshnode.evaluation.labels import is_label_name
+from meshnode.optimization.held_out import MAX_TEST, MIN_TEST, Example
+
+_BOOKKEEPING = re.compile(
+    r"(?i:(?:.*[_ .-])?(?:id|uuid|guid|idx|index|timestamp)|row|unnamed: \d+|(?:created|updated)(?:_at)?)|.*[a-z]I[dD]"
+)
+
+
+class Inputs(NamedTuple):
+    """The fields that identify an example, and the keys of the examples that the base has as demos."""
+
+    names: Sequence[str]
+    seen: Sequence[str] = ()
+
+    def key(self, example: Example) -> str:
+        """Return the hash of an example's inputs."""
+        values = [example.get(name) for name in self.names]
+        return hashlib.sha256(pack(_in_order(values))).hexdigest()[:16]
+
+
+def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: Any) -> Inputs:
+    """Identify examples by the fields that the program takes. base: any structure that holds its demos.
+
+    taken: None if unknown, as for a plain function. Then all fields count that are not named like a label or an id.
+    """
+    fields = sorted({name for example in examples for name in example if isinstance(name, str)})
+    unlabelled = [name for name in fields if not is_label_name(name)]
+    guessed = [name for name in unlabelled if not _BOOKKEEPING.fullmatch(name)]
+    inputs = Inputs(sorted({*fields} & {*(taken or ())}) or guessed or unlabelled or fields)
+    if not (demos := [set(map(_text, demo.values())) for demo in _demos_in(base)]):
+        return inputs
+    # By value, because a predictor may have its own name for an input.
+    values = ((one, {_text(one[name]) for name in inputs.names if name in one}) for one in examples)
+    seen = {inputs.key(one) for one, own in values if own and any(own <= demo for demo in demos)}
+    return inputs._replace(seen=sorted(seen))
+
+
+def take_test(
+    pool: Sequence[Example], inputs: Inputs, share: float, most: int, used: Iterable[Example]
+) -> tuple[list[Example], list[Example]]:
+    """Split the pool into (the rest, about `share` of it but at most `most` test examples), avoiding `used`."""
+    groups, chosen = _groups(pool, inputs), set[int]()
+    for key in sorted(groups.keys() - map(inputs.key, used)) if share * len(pool) >= MIN_TEST else ():
+        if int(key, 16) >= share * 16 ** len(key) and len(chosen) >= MIN_TEST:
+            break
+        if len(chosen) + len(groups[key]) <= min(most, MAX_TEST):
+            chosen.update(groups[key])
+    return _partition(pool, chosen if len(chosen) >= MIN_TEST else set())
+
+
+def take_demos(pool: Sequence[Example], inputs: Inputs, count: int, seed: int) -> tuple[list[Example], list[Example]]:
+    """Split the pool into (the scoring set, about `count` examples for demos)."""
+    groups, chosen = list(_groups(pool, inputs).values()), set[int]()
+    if len(groups) == 1:
+        groups = [[index] for index in range(len(pool))]
+    for group in random.Random(seed).sample(groups, len(groups))[:-1]:
+        if len(chosen) >= count:
+            break
+        chosen.update(group)
+    return _partition(pool, chosen)
+
+
+def _groups(pool: Sequence[Example], inputs: Inputs) -> dict[str, list[int]]:
+    groups = defaultdict(list)
+    for index, example in enumerate(pool):
+        groups[inputs.key(example)].append(index)
+    return groups
+
+
+def _partition(pool: Sequence[Example], chosen: set[int]) -> tuple[list[Example], list[Example]]:
+    return [one for index, one in enumerate(pool) if index not in chosen], [pool[index] for index in sorted(chosen)]
+
+
+def _demos_in(value: Any, *, is_demo: bool = False) -> Iterator[Mapping[str, Any]]:
+    if isinstance(value, Mapping):
+        if is_demo:
+            yield value
+        for name, inner in value.items():
+            yield from _demos_in(inner, is_demo=is_demo or name == "demos")
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from _demos_in(inner, is_demo=is_demo)
+
+
+def _in_order(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {name: _in_order(value[name]) for name in sorted(value, key=str)}
+    return [_in_order(inner) for inner in value] if isinstance(value, list) else value
+
+
+def _text(value: Any) -> str:
+    """Return a value in the form that it has after being stored in a state."""
+    return repr(_in_order(msgspec.to_builtins(value, enc_hook=repr, str_keys=True)))
