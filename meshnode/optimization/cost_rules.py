@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from statistics import fmean
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import fmean, stdev
 from typing import Any
 
 from meshnode.evaluation.racing import TIE_BREAK, Entrant, Step, drop_trailing, next_batch_end
+from meshnode.optimization.search_space import Trial
+from meshnode.programs.state_validation import MODEL
 
 FIRST_BATCH = 8  # enough to sort the entrants by cost
 MIN_TO_CONFIRM = 32
 Z_CONFIRM, Z_RULE_OUT = 2.8, 1.8  # missing the target is worse than missing the cheapest entrant
 SIMILAR_COST = 1.25  # costs within this factor count as equal
+Z_HELD_OUT = 1.28  # one-sided 90 %
+DISTINCT_COST = 2.0  # on one model, only a candidate this much dearer than a rejected one is tested
 
 
 def cheapest_on_target(entrants: Mapping[Any, Entrant], size: int, *, target: float) -> Step:
@@ -35,6 +39,27 @@ def cheapest_on_target(entrants: Mapping[Any, Entrant], size: int, *, target: fl
         if excess >= -Z_RULE_OUT * error:
             return Step({key: next_batch_end(count, size)})
     return _best_score(entrants, size)
+
+
+def is_confirmed(scores: Sequence[float], target: float) -> bool:
+    """Whether scores on examples that did not choose a candidate are above `target` by a margin."""
+    error = stdev(scores) / math.sqrt(len(scores)) if len(scores) > 1 else 0.0
+    return bool(scores) and round(fmean(scores) - Z_HELD_OUT * error - target, 8) >= 0
+
+
+def next_on_target(trials: Iterable[Trial], rejected: Sequence[Trial], target: float) -> Trial | None:
+    """Return the cheapest trial that reached `target` points on the examples it saw, and is unlike the rejected ones.
+
+    Among many similar candidates, one would pass the test by luck as well.
+    """
+
+    def is_like(trial: Trial, other: Trial) -> bool:
+        has_same_model = trial.candidate.state.get(MODEL) == other.candidate.state.get(MODEL)
+        return has_same_model and (trial.usd_per_1000 or 0.0) <= DISTINCT_COST * (other.usd_per_1000 or 0.0)
+
+    reached = (one for one in trials if one.scores and one.failed < one.examples and one.mean >= target)
+    unlike = (one for one in reached if not any(is_like(one, other) for other in rejected))
+    return min(unlike, key=lambda one: (one.usd_per_1000 or 0.0, one.number), default=None)
 
 
 def drop_dominated(entrants: Mapping[Any, Entrant], size: int) -> Step:

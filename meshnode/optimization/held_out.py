@@ -11,6 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
+import msgspec
+
 from meshnode.core.serialization import pack
 from meshnode.evaluation.comparison import compare
 from meshnode.evaluation.dataset import digest_of
@@ -18,6 +20,7 @@ from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.intervals import MeanInterval
 from meshnode.evaluation.racing import failure_score, shuffled
 from meshnode.evaluation.results import Row
+from meshnode.optimization.cost_rules import is_confirmed
 from meshnode.optimization.results import HeldOut
 from meshnode.storage.runs import Scored
 
@@ -94,6 +97,27 @@ def measure(
         established=comparison.beyond_chance and comparison.difference > 0,
         failed=sum(best[index].error is not None for index in paired),
     )
+
+
+def confirms(rows: Iterable[Row], target: float) -> bool:
+    """Whether a state's test rows confirm a target, in points."""
+    counted = [row for row in rows if not is_infrastructure_failure(row.error)]
+    failed = failure_score([target / 100, *(row.score for row in counted if row.error is None)])
+    return is_confirmed([failed if row.error else row.score for row in counted], target / 100)
+
+
+def why_worse(result: Mapping[str, Any]) -> str | None:
+    """Describe how a result, given as its JSON or its run's summary, is known to be worse than its base.
+
+    A state that meets its target may score less than the base: it was chosen for its cost.
+    """
+    try:
+        found = msgspec.convert(result.get("held_out"), HeldOut)
+    except msgspec.ValidationError:
+        return None
+    if result.get("meets_target") or found.difference_interval[1] >= 0:
+        return None
+    return f"on {found.examples} held-out examples it scored {found.score:.2f}, and the base {found.base_score:.2f}"
 
 
 def _identity(example: Example) -> bytes:

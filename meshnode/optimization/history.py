@@ -24,7 +24,7 @@ import msgspec
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.optimization.results import HeldOut, OptimizationProgress
-from meshnode.optimization.search_space import Trial, best_of
+from meshnode.optimization.search_space import Trial
 from meshnode.storage.runs import RunReader, State
 
 KIND = "optimisation"
@@ -68,10 +68,16 @@ class History:
         self._run.report(progress)
 
     async def end(
-        self, state: State, done: Sequence[Trial], mixed: Sequence[str], held_out: HeldOut | None, spent: Spent | None
+        self,
+        state: State,
+        done: Sequence[Trial],
+        best: Trial | None,
+        mixed: Sequence[str],
+        held_out: HeldOut | None,
+        spent: Spent | None,
     ) -> None:
         """Checkpoint the finished trials and record the run's final state."""
-        end = partial(self._end, state, list(done), mixed, held_out, spent)
+        end = partial(self._end, state, list(done), best, mixed, held_out, spent)
         await asyncio.get_running_loop().run_in_executor(self._thread, end)
         self._thread.shutdown(wait=False)
 
@@ -97,16 +103,22 @@ class History:
         self._runs.checkpoint(self.run_id, len(self._stored), _encode(storable(list(self._stored.values()))))
 
     def _end(
-        self, state: State, done: list[Trial], mixed: Sequence[str], held_out: HeldOut | None, spent: Spent | None
+        self,
+        state: State,
+        done: list[Trial],
+        best: Trial | None,
+        mixed: Sequence[str],
+        held_out: HeldOut | None,
+        spent: Spent | None,
     ) -> None:
         if any(trial.number not in self._stored for trial in done):
             self._checkpoint(done)
         summary: dict[str, Any] | None = None
-        if done:
-            best = best_of(done)
+        if best is not None:
             base = next(trial.score for trial in done if trial.number == 0)
             summary = {"score": best.score, "base_score": base, "best": best.number, "trials": len(done)}
             summary["state"] = best.candidate.state
+            summary |= {"meets_target": True} if best.meets_target else {}
             summary |= {"mixed": list(mixed)} if mixed else {}
             summary |= {} if held_out is None else {"held_out": msgspec.to_builtins(held_out)}
             summary |= {} if spent is None else {"spent": spent.to_json()}

@@ -32,7 +32,7 @@ from meshnode.models.limits.run_budget import within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
-from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated
+from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, next_on_target
 from meshnode.optimization.history import History
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.options import OptimizeOptions
@@ -122,6 +122,7 @@ class Optimizer:
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
         self._budget_error: BudgetUsedUp | None = None
         self._held_out: HeldOut | None = None
+        self._choice: tuple[int, bool] | None = None  # the tested trial, and whether it meets the target
         self._is_testing = False
         self._clock = asyncio.get_running_loop().time
         self._started, self._reported_at = self._clock(), -math.inf
@@ -153,8 +154,8 @@ class Optimizer:
                 self._strategy.close()
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
-                done = self._trials() if 0 in self.done else []
-                ending = self._history.end(state, done, self._runner.mixed(), self._held_out, self._runner.spent)
+                done, best = (self._trials(), self._best()) if 0 in self.done else ([], None)
+                ending = self._history.end(state, done, best, self._runner.mixed(), self._held_out, self._runner.spent)
                 await asyncio.shield(ending)
         if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
             raise stop
@@ -415,38 +416,59 @@ class Optimizer:
                 await self._settle_scores(())
 
     async def _test_best(self) -> None:
-        """Run the base and the best state on the test examples. If the budget ends, the finished pairs count."""
+        """Test the best state. If that does not confirm its target, test the next cheapest, or else the best score."""
         if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
             return
         self._is_testing = True
-        best, order = best_of(self._trials()).number, range(len(self._test))
-        evaluations = {
-            number: await self._runner.open(TEST_TRIALS + number, self.done[number].candidate.state, self._test)
-            for number in dict.fromkeys((0, best))
-        }
-        runner = RaceRunner(
-            Race(evaluations, len(order), score_all),
-            evaluations,
-            order,
-            self._runner.slots,
-            parallel=self._request.parallel,
-        )
+        tested: dict[int, BatchedEvaluation] = {}
+        trials, target, rejected = self._trials(), self._space.target, list[Trial]()
+        best: Trial | None = best_of(trials)
+        try:
+            while best is not None and target is not None and (rejected or best.meets_target):
+                try:
+                    await self._run_test(best.number, tested)
+                finally:  # if the budget ends, the finished rows decide
+                    rows = tested[best.number].rows.values() if best.number in tested else ()
+                    self._choice = best.number, held_out.confirms(rows, target)
+                if self._choice[1]:
+                    return
+                rejected.append(best)
+                best = next_on_target(trials, rejected, target)
+            best = best_of([replace(trial, meets_target=False) for trial in trials])
+            self._choice = best.number, False
+            await self._run_test(best.number, tested)
+        finally:
+            for evaluation in tested.values():
+                self._runner.close(evaluation)
+
+    async def _run_test(self, number: int, tested: dict[int, BatchedEvaluation]) -> None:
+        """Run the base and a trial on the test examples. If the budget ends, the finished pairs count."""
+        self._held_out = None
+        for one in sorted({0, number} - tested.keys()):
+            tested[one] = await self._runner.open(TEST_TRIALS + one, self.done[one].candidate.state, self._test)
+        pair, order = {one: tested[one] for one in (0, number)}, range(len(self._test))
+        race = Race(pair, len(order), score_all)
+        runner = RaceRunner(race, pair, order, self._runner.slots, parallel=self._request.parallel)
         try:
             async with aclosing(runner.steps()) as steps:
                 async for _ in steps:
                     if runner.unbuilt:
                         return
         finally:
-            for evaluation in evaluations.values():
-                self._runner.close(evaluation)
-            self._held_out = held_out.measure(self._test, evaluations[0].rows, evaluations[best].rows, self._key)
+            self._held_out = held_out.measure(self._test, pair[0].rows, pair[number].rows, self._key)
 
     def _trials(self) -> list[Trial]:
         return [self.done[number] for number in sorted(self.done)]
 
+    def _best(self) -> Trial:
+        """Return the result's trial. The test's verdict stays out of `done`, which a resumed strategy learns from."""
+        if self._choice is None:
+            return best_of(self._trials())
+        return replace(self.done[self._choice[0]], meets_target=self._choice[1], dropped=False)
+
     def _result(self) -> OptimizationResult:
-        trials = self._trials()
-        best = best_of(trials)
+        best = self._best()
+        trials = [best if trial.number == best.number else trial for trial in self._trials()]
         return OptimizationResult(
             state=best.candidate.state,
             score=best.score,
@@ -466,7 +488,7 @@ class Optimizer:
             held_out=self._held_out,
             target=self._space.target,
             meets_target=best.meets_target,
-            trade_offs=trade_offs(trials) if self._space.compares_cost else [],
+            trade_offs=trade_offs(trials, best) if self._space.compares_cost else [],
         )
 
     def _report_soon(self) -> None:

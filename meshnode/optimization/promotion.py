@@ -1,6 +1,6 @@
 """Promotes program states, rolls them back, and calls programs with their promoted state.
 
-await node.programs.promote("qa", result.state)
+await node.programs.promote("qa", result)
 (await node.programs.call("qa", {"question": "Why?"})).prediction
 await node.programs.rollback("qa")
 """
@@ -28,6 +28,7 @@ from meshnode.evaluation.single_call import ProgramResponse, call_program
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import Selection
+from meshnode.optimization.held_out import why_worse
 from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.state_precheck import require_loadable
 from meshnode.programs.app import App
@@ -95,13 +96,16 @@ class Programs:
         except RemoteError as error:
             raise error.__cause__ or error from None
 
-    async def promote(self, program: str, state: Any, *, source: str = "") -> PromotionChange:
+    async def promote(self, program: str, state: Any, *, source: str = "", force: bool = False) -> PromotionChange:
         """Make a state the program's default on every node. source: a label for the history.
 
         state: as for `evaluate`, or the result of `optimize` or `demos.select`.
+        force: accept the result of `optimize` even if its held-out test shows that it is worse than its base.
 
-        Raises InvalidInput if the program cannot load it, TooLarge, UnknownMethod, NoLeader or OutcomeUnknown.
+        Raises InvalidInput if it is worse or cannot be loaded, TooLarge, UnknownMethod, NoLeader or OutcomeUnknown.
         """
+        if not force and (why := why_worse(_result_of(state))):
+            raise InvalidInput(f"this state is worse than its base: {why}; pass force=True to promote it anyway")
         data = to_json(_state_of(state))
         compressed = await asyncio.to_thread(zlib.compress, data)
         if len(compressed) > MAX_STATE_BYTES:
@@ -160,9 +164,9 @@ class BlockingPrograms:
         response: ProgramResponse = self._run(self._programs.call(program, inputs, **options))
         return response
 
-    def promote(self, program: str, state: Any, *, source: str = "") -> PromotionChange:
+    def promote(self, program: str, state: Any, *, source: str = "", force: bool = False) -> PromotionChange:
         """Make a state the program's default on every node; see `Programs.promote`."""
-        change: PromotionChange = self._run(self._programs.promote(program, state, source=source))
+        change: PromotionChange = self._run(self._programs.promote(program, state, source=source, force=force))
         return change
 
     def rollback(self, program: str) -> PromotionChange:
@@ -173,6 +177,14 @@ class BlockingPrograms:
     def history(self, program: str) -> list[PromotionChange]:
         """Return the latest changes, newest first."""
         return list(self._run(self._programs.history(program)))
+
+
+def _result_of(given: Any) -> Mapping[str, Any]:
+    """Return the JSON of an optimization's result, or nothing for any other state."""
+    if isinstance(given, OptimizationResult):
+        return given.to_json()
+    found = {} if isinstance(given, Selection) else state_as_object(given)
+    return found if {"score", "trials"} <= found.keys() else {}
 
 
 def _state_of(given: Any) -> dict[str, Any]:

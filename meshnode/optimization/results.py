@@ -59,7 +59,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     save_error: why autosave failed; `run` is then None.
     mixed: the conditions that changed between or during its trials.
     warnings: those of its trials' `EvaluationResult`s.
-    target, meets_target: the option, and whether the state reached it on the scoring set.
+    target, meets_target: the option, and whether the state reached it, confirmed by the test examples if any.
     trade_offs: score against cost, the cheapest first; only with a target or several models.
     """
 
@@ -100,6 +100,8 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
         }
         if self.held_out is not None:
             value = {"held_out": msgspec.to_builtins(self.held_out), **value}
+            if self.held_out.difference < 0:
+                value["base_state"] = self.trials[0].candidate.state
         if self.target is not None:
             value |= {"target": self.target, "meets_target": self.meets_target}
         if self.trade_offs:

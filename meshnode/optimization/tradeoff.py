@@ -27,14 +27,14 @@ class TradeOff(msgspec.Struct, frozen=True, kw_only=True):
     usd_per_1000: float | None
 
 
-def trade_offs(trials: Sequence[Trial]) -> list[TradeOff]:
+def trade_offs(trials: Sequence[Trial], best: Trial | None = None) -> list[TradeOff]:
     """Return the best trial, the best of each model, and each that beats all cheaper ones; the cheapest first.
 
     Trials are compared by the low end of their intervals, so a lucky first batch does not count as a high score.
     """
     points = [_point(trial) for trial in trials if trial.is_scored and trial.failed < trial.examples]
     points.sort(key=lambda one: (one.usd_per_1000 or 0.0, -_low(one), one.trial))
-    shown, record = {best_of(trials).number}, -math.inf
+    shown, record = {(best or best_of(trials)).number}, -math.inf
     for point in points:
         if _low(point) > record:
             shown.add(point.trial)

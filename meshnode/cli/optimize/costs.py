@@ -79,7 +79,8 @@ def target_pairs(result: Mapping[str, Any]) -> dict[str, str]:
     if (target := result.get("target")) is None:
         return {}
     if not result["meets_target"]:
-        return {"target": f"{target:g}: not met by any candidate; the result is the one with the best score"}
+        why = "not confirmed by the held-out examples" if result["score"] >= target else "not met by any candidate"
+        return {"target": f"{target:g}: {why}; the result is the one with the best score"}
     verdict = f"{target:g}: met on the scoring set"
     if (held_out := result.get("held_out")) is not None:
         if held_out["score"] < target:
@@ -88,4 +89,6 @@ def target_pairs(result: Mapping[str, Any]) -> dict[str, str]:
             verdict += " and on the held-out examples, though not by their whole interval"
         else:
             verdict += " and on the held-out examples"
+    else:
+        verdict += ", but there are no test examples to confirm it"
     return {"target": verdict}

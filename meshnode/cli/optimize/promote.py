@@ -25,6 +25,7 @@ BUILD_S = 600.0  # a node builds the program before it responds
 @click.argument("source", metavar="[RUN|FILE]", required=False)
 @click.option("--rollback", is_flag=True, help="Return to the version before the current one.")
 @click.option("--history", is_flag=True, help="List promotions and rollbacks, newest first.")
+@click.option("--force", is_flag=True, help="Promote a result that tested worse than its base.")
 @runs_option
 @mesh_options
 @json_option
@@ -33,6 +34,7 @@ def promote(
     source: str | None,
     rollback: bool,
     history: bool,
+    force: bool,
     url: str | None,
     node: MeshConnection,
     as_json: bool,
@@ -40,7 +42,7 @@ def promote(
     """Make a state a program's default on every node.
 
     RUN is the id or name of an optimization or evaluation, or last. FILE is the output of `optimize`, `demos select` or
-    DSPy's `save`. A state that the program cannot load is rejected.
+    DSPy's `save`. A state that the program cannot load is rejected, and so is one that tested worse than its base.
     """
     if (source is not None) + rollback + history != 1:
         raise click.UsageError("give one of: a run or file to promote, --rollback, --history")
@@ -50,7 +52,7 @@ def promote(
     if source is None:
         change = post(node, f"{program_path(program)}/rollback")
     else:
-        body = _from_file(source) if _is_file(source) else _from_run(program, source, url, node)
+        body = _from_file(source, force) if _is_file(source) else _from_run(program, source, url, node, force)
         change = post(node, f"{program_path(program)}/promote", body, timeout_s=BUILD_S)
     if as_json:
         print_json(change)
@@ -62,14 +64,28 @@ def _is_file(source: str) -> bool:
     return os.path.isfile(source) or "/" in source or source.endswith((".json", ".pkl"))
 
 
-def _from_file(source: str) -> dict[str, Any]:
+def _check_tested(result: dict[str, Any], force: bool) -> None:
+    from meshnode.optimization.held_out import why_worse
+
+    if (why := why_worse(result)) is None:
+        return
+    if not force:
+        raise InvalidInput(f"this state is worse than its base: {why}; add --force to promote it anyway")
+    print_status(f"warning: this state is worse than its base: {why}")
+
+
+def _from_file(source: str, force: bool) -> dict[str, Any]:
     path = Path(source).expanduser()
     if path.suffix == ".pkl" or path.is_dir():
         raise InvalidInput(f"{source}: pickled programs are never loaded; save the state with save('state.json')")
-    return {"state": read_object(path, "the state file", InvalidInput), "source": path.name}
+    state = read_object(path, "the state file", InvalidInput)
+    if {"score", "trials", "state", "held_out"} <= state.keys():  # the output of `optimize --json`
+        _check_tested(state, force)
+        state = state["state"]
+    return {"state": state, "source": path.name}
 
 
-def _from_run(program: str, run: str, url: str | None, node: MeshConnection) -> dict[str, Any]:
+def _from_run(program: str, run: str, url: str | None, node: MeshConnection, force: bool) -> dict[str, Any]:
     from meshnode.storage.run_liveness import run_status
 
     with load_run(run, url, node if url is None else None) as stored:
@@ -85,6 +101,7 @@ def _from_run(program: str, run: str, url: str | None, node: MeshConnection) -> 
         state, status = stored.state, run_status(stored.run)
         if state is None and stored.run.kind != "evaluation":
             raise InvalidInput(f"run {stored.run_id} ({status}) has no best state yet; let it finish, or resume it")
+        _check_tested(stored.run.summary or {}, force)
         if status != "done":
             print_status(f"warning: run {stored.run_id} is not complete ({status})")
         if model := stored.settings.get("model"):

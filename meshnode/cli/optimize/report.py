@@ -14,11 +14,14 @@ NO_GAIN = "none; no candidate beat the base"
 
 
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
-    """Write the best state to `out`, and print the result."""
+    """Write the best state to `out`, or the base if that tested better, and print the result."""
     from meshnode.cli.runs.rows import format_spend, print_program_warnings
     from meshnode.evaluation.conditions import measurement_warnings
+    from meshnode.optimization.held_out import why_worse
 
-    write_state(result["state"], out)
+    if why := why_worse(result):
+        print_status(f"warning: the result is worse than the base: {why}" + (f"; {out} has the base" if out else ""))
+    write_state(result.get("base_state", result["state"]) if why else result["state"], out)
     if result.get("complete") is False:
         hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
         print_status(
