@@ -6,14 +6,22 @@ import contextvars
 import copy
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import dspy
+import structlog
 
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
 from meshnode.optimization.reflective import MINIBATCH, WIDTH
+from meshnode.optimization.reflective.contents import without_thinking
+from meshnode.optimization.reflective.reflection_tasks import CUT_OFF
 from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
+from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
+
+log = structlog.get_logger("meshnode.dspy")
 
 Texts = dict[str, str]
 Records = Mapping[str, Sequence[Mapping[str, Any]]]
@@ -43,7 +51,7 @@ class MeshGEPA(dspy.GEPA):
         stock = adapter(student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own)
         kind = _ConcurrentBuiltIn if own is None or isinstance(own, _BuiltIn) else _ConcurrentProposer
         threads = ThreadPoolExecutor(self._width, thread_name_prefix="reflection")
-        proposer = kind(stock.propose_new_texts, dict(student.named_predictors()), threads)
+        proposer = kind(partial(propose_whole, stock.propose_new_texts), dict(student.named_predictors()), threads)
         wide: Any = copy.copy(self)
         wide.custom_instruction_proposer = proposer
         wide.num_threads = self.num_threads or self._mesh_threads()
@@ -59,6 +67,18 @@ class MeshGEPA(dspy.GEPA):
         finally:
             self.max_metric_calls = wide.max_metric_calls  # `compile` derives it from `auto`
             threads.shutdown(wait=False, cancel_futures=True)
+
+
+def propose_whole(propose: Callable[..., Texts], candidate: Texts, records: Records, names: list[str]) -> Texts:
+    """Call a proposer, and return nothing if a response was cut off. DSPy would repair or accept its beginning."""
+    observe_requests()
+    observer = TaskObserver(TaskOptions())
+    with dspy.context(**{OBSERVER_SETTING: observer}):
+        texts = {name: without_thinking(text) for name, text in propose(candidate, records, names).items()}
+    if observer.truncated or None in texts.values():
+        log.warning(f"a reflection is discarded: {CUT_OFF}")
+        return {}
+    return {name: text for name, text in texts.items() if text}
 
 
 class _ConcurrentProposer:

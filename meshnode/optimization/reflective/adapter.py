@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import queue
+import re
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -20,12 +21,18 @@ from meshnode.evaluation.labels import split
 from meshnode.evaluation.metrics.step_feedback import values_of
 from meshnode.evaluation.racing import failure_score
 from meshnode.evaluation.results import Row, plain
+from meshnode.optimization.reflective.contents import without_media
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
 
 #: Instructions by predictor name; GEPA calls this a candidate.
 Texts: TypeAlias = dict[str, str]
 Example: TypeAlias = Mapping[str, Any]
+
+MAX_EARLIER_CALLS = 4  # of a predictor that ran several times for one example
+_ROW = "row"  # the key of a record's `Row`, which the prompt leaves out
+#: A step has only the repr of a picture object, and may have cut a long string.
+_HIDDEN_PICTURE = re.compile(r"Image\(|…$")
 
 
 class RunMinibatches(NamedTuple):
@@ -179,7 +186,7 @@ class _Adapter(BestNewChild):
 
     def reflect_many(self, jobs: list[tuple[Texts, Any, list[str]]]) -> list[tuple[ReflectionProposal, _Adapter]]:
         wanted = {
-            (job, name): Reflection(name, texts[name], _prompt(texts[name], records[name]))
+            (job, name): _reflection(name, texts[name], records[name])
             for job, (texts, records, names) in enumerate(jobs)
             for name in names
             if records[name]
@@ -199,9 +206,17 @@ def _batch_of(scores: Sequence[float], trajectories: list[Any] | None = None) ->
     return EvaluationBatch(outputs=[None] * len(scores), scores=list(scores), trajectories=trajectories)
 
 
-def _prompt(instructions: str, records: Sequence[Mapping[str, Any]]) -> str:
-    fields = {"current_instruction_doc": instructions, "dataset_with_feedback": records}
-    return str(InstructionProposalSignature.prompt_renderer(fields))
+def _reflection(name: str, instructions: str, records: Sequence[Mapping[str, Any]]) -> Reflection:
+    images: list[str] = []
+    shown = without_media([{key: value for key, value in one.items() if key != _ROW} for one in records], images)
+    fields = {"current_instruction_doc": instructions, "dataset_with_feedback": shown}
+    text, rows = str(InstructionProposalSignature.prompt_renderer(fields)), [one[_ROW] for one in records]
+    if not images:
+        return Reflection(name, instructions, text, rows)
+    parts: list[dict[str, Any]] = [{"type": "text", "text": text}]
+    for number, url in enumerate(images, 1):
+        parts += [{"type": "text", "text": f"[picture {number}]"}, {"type": "image_url", "image_url": {"url": url}}]
+    return Reflection(name, instructions, [{"role": "user", "content": parts}], rows)
 
 
 def records_for(predictor: str | None, rows: Iterable[tuple[Example, Row]]) -> list[dict[str, Any]]:
@@ -209,28 +224,37 @@ def records_for(predictor: str | None, rows: Iterable[tuple[Example, Row]]) -> l
     records = []
     for example, row in rows:
         steps = [] if row.account is None else row.account.steps
-        own = steps[:1] if predictor is None and len(steps) == 1 else [one for one in steps if one.name == predictor]
+        is_only = predictor is None and len({one.name for one in steps}) == 1
+        own = steps if is_only else [one for one in steps if one.name == predictor]
         was_skipped = predictor is not None and steps and not own and row.error is None
         if not was_skipped and not is_infrastructure_failure(row.error):
-            records.append(_record(plain(dict(example)), row, own[-1] if own else None))
+            records.append(_record(example, row, own) | {_ROW: row})
     return records
 
 
-def _record(example: Example, row: Row, step: Step | None) -> dict[str, Any]:
+def _record(example: Example, row: Row, steps: Sequence[Step]) -> dict[str, Any]:
     prediction = plain(row.prediction)
     labels = ("answer",) if prediction is None else prediction if isinstance(prediction, Mapping) else ()
     inputs, expected, _ = split(example, prediction, labels)
-    outputs = prediction or "None."
-    if step is not None:
-        inputs, outputs = values_of(step.inputs), values_of(step.outputs)
-        if expected is None and isinstance(inputs, Mapping):
-            expected = {name: value for name, value in example.items() if name not in inputs}
-    record = {"Inputs": inputs, "Generated Outputs": outputs}
-    if row.error is None and (feedback := (step.feedback if step is not None else "") or row.feedback):
+    record = {"Inputs": inputs, "Generated Outputs": prediction or "None."}
+    if steps:
+        record = _call(steps[-1])
+        if expected is None and isinstance(record["Inputs"], Mapping):
+            expected = {name: value for name, value in example.items() if name not in record["Inputs"]}
+        without_media(inputs, pictures := list[str]())
+        if pictures and _HIDDEN_PICTURE.search(steps[-1].inputs):
+            record["Pictures in the Inputs"] = pictures
+        if len(steps) > 1:
+            record = {"Earlier Calls": [_call(step) for step in steps[:-1][:MAX_EARLIER_CALLS]], **record}
+    if row.error is None and (feedback := (steps[-1].feedback if steps else "") or row.feedback):
         return record | {"Feedback": feedback}
-    if outputs != prediction and prediction:
+    if record["Generated Outputs"] != prediction and prediction:
         record["Final Outputs of the Program"] = prediction
     if expected:
         record["Expected Outputs of the Program"] = expected
     failure = None if row.error is None else f"The program failed with {row.error.type}: {row.error.message}"
     return record | {"Feedback": failure or f"The program scored {row.score:g}."}
+
+
+def _call(step: Step) -> dict[str, Any]:
+    return {"Inputs": values_of(step.inputs), "Generated Outputs": values_of(step.outputs)}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,18 +13,23 @@ from meshnode.account import Account
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import MeshError
+from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.models import python_api
 from meshnode.models.request_types import Answer, Backend, Call, Origin, Usage
+from meshnode.optimization.reflective.contents import without_thinking
 from meshnode.usage import Use
+
+CUT_OFF = "the response was cut off before it had an instruction; raise the reflection model's max_tokens"
 
 
 class Reflection(NamedTuple):
-    """A request for new instructions for one predictor."""
+    """A request for new instructions for one predictor. prompt: a string, or messages if it has pictures."""
 
     predictor: str
     instructions: str
-    prompt: str
+    prompt: str | list[dict[str, Any]]
+    rows: Sequence[Row] = ()
 
     def as_task(self, model: str, fields: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the state and the example of its task. fields: further ones of the chat request."""
@@ -43,7 +48,11 @@ async def run_reflection(backend: Backend, task: RunTask) -> TaskReply:
         return TaskReply(error=TaskError.from_exception(error), account=Account([Use(model, failed=1)]))
     usage = response.usage or Usage()
     use = Use(model, 1, 0, usage.prompt, usage.completion, priced=int(usage.money is not None), money=usage.money or 0)
-    prediction = pack({"prompt": fields["messages"], "output": response.text})
+    output = without_thinking(response.text)
+    if output is None or response.body["choices"][0].get("finish_reason") in ("length", "content_filter"):
+        return TaskReply(error=TaskError("CutOff", CUT_OFF, code="CutOff"), account=Account([use]), is_paid=True)
+    prompt = fields["messages"] if isinstance(fields["messages"], str) else fields["messages"][0]["content"][0]["text"]
+    prediction = pack({"prompt": prompt, "output": output})
     return TaskReply(prediction, seconds=time.perf_counter() - started, account=Account([use]), is_paid=True)
 
 
