@@ -269,7 +269,7 @@ class BlockingMesh:
         return made
 
     def GEPA(self, metric: Any, **options: Any) -> MeshGEPA:  # noqa: N802 - as above
-        """Return a `dspy.GEPA` that runs `width` (12) reflections at a time, and validates only the best child."""
+        """Return a `dspy.GEPA` that runs several reflections at a time, and validates only the best child."""
         made: MeshGEPA = self._dspy("wide_gepa").MeshGEPA(metric, mesh_threads=self._threads, **options)
         return made
 

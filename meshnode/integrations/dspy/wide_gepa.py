@@ -15,10 +15,10 @@ import structlog
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
-from meshnode.optimization.reflective import MINIBATCH, WIDTH
+from meshnode.optimization.reflective import MINIBATCH
 from meshnode.optimization.reflective.contents import without_thinking
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF
-from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
+from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling, width_for_threads
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 
 log = structlog.get_logger("meshnode.dspy")
@@ -30,15 +30,21 @@ _BuiltIn: Any = internals.built_in_proposer()
 
 
 class MeshGEPA(dspy.GEPA):
-    """A `dspy.GEPA` with `width` proposals in each step. An `instruction_proposer` is called from several threads.
+    """A `dspy.GEPA` with several proposals in each step. An `instruction_proposer` is called from several threads.
 
+    width: their number; by default, it follows from the budget, the threads and the search's progress.
     The thread count is `num_threads`, else `mesh_threads()`, else DSPy's. Strategies in `gepa_kwargs` take precedence.
     """
 
     def __init__(
-        self, metric: Any, *, width: int = WIDTH, mesh_threads: Callable[[], int | None] = lambda: None, **options: Any
+        self,
+        metric: Any,
+        *,
+        width: int | None = None,
+        mesh_threads: Callable[[], int | None] = lambda: None,
+        **options: Any,
     ) -> None:
-        if not isinstance(width, int) or width < 1:
+        if width is not None and (not isinstance(width, int) or width < 1):
             raise InvalidInput(f"width is {width!r}; give the number of proposals in each step, 1 or more")
         super().__init__(metric, **options)
         self._width = width
@@ -50,20 +56,28 @@ class MeshGEPA(dspy.GEPA):
         [adapter] = internals.use(internals.GEPA_ADAPTER)
         stock = adapter(student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own)
         kind = _ConcurrentBuiltIn if own is None or isinstance(own, _BuiltIn) else _ConcurrentProposer
-        threads = ThreadPoolExecutor(self._width, thread_name_prefix="reflection")
+        num_threads = self.num_threads or self._mesh_threads()
+        width = self._width or width_for_threads(num_threads or dspy.settings.num_threads)
+        threads = ThreadPoolExecutor(width, thread_name_prefix="reflection")
         proposer = kind(partial(propose_whole, stock.propose_new_texts), dict(student.named_predictors()), threads)
         wide: Any = copy.copy(self)
         wide.custom_instruction_proposer = proposer
-        wide.num_threads = self.num_threads or self._mesh_threads()
+        wide.num_threads = num_threads
         minibatch = self.reflection_minibatch_size or MINIBATCH
         wide.gepa_kwargs = {
-            "sampling_strategy": WideSampling(self._width, minibatch, lambda: wide.max_metric_calls),
+            "sampling_strategy": WideSampling(width, minibatch, lambda: wide.max_metric_calls, adapts=not self._width),
             "selection_strategy": BestNewChild(),
             **self.gepa_kwargs,
             "callbacks": [*(self.gepa_kwargs.get("callbacks") or ()), proposer],
         }
         try:
-            return dspy.GEPA.compile(wide, student, **options)
+            best = dspy.GEPA.compile(wide, student, **options)
+            if wide.max_metric_calls <= (size := len(options.get("valset") or options["trainset"])):
+                log.warning(
+                    f"GEPA made no reflection: scoring the program on {size} validation examples used up the budget of "
+                    f"{wide.max_metric_calls} metric calls; raise it, or give a smaller valset"
+                )
+            return best
         finally:
             self.max_metric_calls = wide.max_metric_calls  # `compile` derives it from `auto`
             threads.shutdown(wait=False, cancel_futures=True)

@@ -66,15 +66,30 @@ def test_a_failed_reflection_does_not_repeat_the_others(mesh):
             raise RuntimeError("the model refused")
         return {"self": "Go on"}
 
-    assert compiled(mesh, propose, max_metric_calls=58).signature.instructions == "Go on"
+    assert compiled(mesh, propose, width=12, max_metric_calls=58).signature.instructions == "Go on"
     assert calls[False] == 7
 
 
 def test_the_last_step_is_narrowed_to_the_budget(mesh):
     best = compiled(
-        mesh, lambda candidate, reflective_dataset, components_to_update: {"self": "Go on"}, max_metric_calls=22
+        mesh,
+        lambda candidate, reflective_dataset, components_to_update: {"self": "Go on"},
+        width=12,
+        max_metric_calls=22,
     )
     assert best.detailed_results.total_metric_calls == 10 + 12 + 10
+
+
+@pytest.mark.slow
+def test_a_small_budget_buys_as_many_generations_as_in_dspy(mesh):
+    def propose(candidate, reflective_dataset, components_to_update):
+        return {"self": candidate["self"] + "!"}
+
+    stock = dspy.GEPA(longer, instruction_proposer=propose, max_metric_calls=90).compile(
+        Length(dspy.Signature("number -> length", "Go")), trainset=TRAIN, valset=VALIDATION
+    )
+    best = compiled(mesh, propose, max_metric_calls=90)
+    assert best.signature.instructions == stock.signature.instructions == "Go!!!!!"
 
 
 @pytest.mark.slow
