@@ -27,7 +27,7 @@ LAYERS = (
     ("workers", "detached"),
     ("jobs",),
     ("backup",),
-    ("integrations",),
+    ("integrations", "dspy"),
     ("server",),
     ("node",),
     ("cli", "__main__"),

@@ -12,6 +12,7 @@
     data_split               divides the examples by the program's inputs
     held_out, reserve        the test set's score; the part of a dollar budget that is kept for them
     history, autosave        persist every trial and finished example
+    in_process               a search without a node, for `meshnode.dspy`
     optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 
 Strategies are deterministic given the seed, data and scores. A run is resumed by replaying its strategy with the stored

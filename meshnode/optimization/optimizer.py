@@ -136,7 +136,8 @@ class Optimizer:
             context = self._mesh, self._program, self._request, self._runner
             self._strategy.attach(SideRuns(*context, models, self._require_funds, self._reserve.budget_usd is not None))
         try:
-            async with within_budget(self._mesh, self._run_id, self._request.budget_usd):
+            budget_usd = self._request.budget_usd if self._request.in_process is None else None  # it has no ledger
+            async with within_budget(self._mesh, self._run_id, budget_usd):
                 for phase in (self._search, self._test_best):
                     try:
                         await phase()
@@ -261,7 +262,8 @@ class Optimizer:
             self._order,
             self._runner.slots,
             parallel=self._request.parallel,
-            runs_ahead=self._request.rate is None and self._rule is drop_trailing,
+            # What runs ahead depends on timing, so a job could not replay it.
+            runs_ahead=self._request.rate is None and self._request.in_process is None and self._rule is drop_trailing,
             can_afford=can_afford,
             marks_failures=self._space.version > 2,
         )

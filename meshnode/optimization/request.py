@@ -30,6 +30,7 @@ from meshnode.optimization.demo_groups import group_demos
 from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
 from meshnode.optimization.held_out import Example, Key, split_off, unseen
 from meshnode.optimization.history import KIND, VERSION
+from meshnode.optimization.in_process import InProcessProgram
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.reflective.precheck import check_reflection
 from meshnode.optimization.reflective.strategy import Gepa
@@ -71,6 +72,22 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     metric: str | Metric = "exact"
     on_progress: Callable[[OptimizationProgress], None] | None = None
     on_run: Callable[[str], None] | None = None
+
+    @property
+    def in_process(self) -> InProcessProgram | None:
+        """The program that replaces the mesh's workers and models, if any."""
+        return None
+
+
+class InProcessRequest(OptimizationRequest, frozen=True, kw_only=True):
+    """A request to optimize a program that only this process has."""
+
+    program: InProcessProgram
+
+    @property
+    def in_process(self) -> InProcessProgram:
+        """The program."""
+        return self.program
 
 
 class PreparedSearch(NamedTuple):
@@ -135,7 +152,8 @@ async def prepare(
     if base is None:
         base = await default_base(mesh, program, request.run, request.runs, models)
     base = on_listed_model(base, models)
-    if models and request.run is None:
+    uses_workers = request.in_process is None
+    if models and request.run is None and uses_workers:
         await check_models(mesh, models)
     scored = await read_all(examples)
     if not scored:
@@ -146,6 +164,7 @@ async def prepare(
     if (
         (variables or len(models) > 1)
         and (max_demos > 0 or instructions)
+        and uses_workers
         and not await _takes_state(mesh, program, request)
     ):
         if instructions:
@@ -158,6 +177,8 @@ async def prepare(
         settings = await stored_settings(request.run, request.runs)
         if (version := int(settings.get(VERSION, 1))) > 2:
             inputs = Inputs(settings[INPUTS], settings.get(SEEN, ()))
+    elif (own := request.in_process) is not None:
+        version, inputs = SEARCH_VERSION, find_inputs([*scored, *(test or ())], own.inputs, {"demos": own.demos})
     elif (version := _version_for(mesh, version)) > 2:
         described: dict[str, Any] = {}
         with suppress(TimeoutError):
@@ -191,11 +212,13 @@ async def prepare(
         )
     strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
     is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)
-    if version > 1 and is_built_in and request.max_trials > 1:  # a plug-in may propose states of any shape
+    if (
+        version > 1 and is_built_in and uses_workers and request.max_trials > 1
+    ):  # a plug-in may propose states of any shape
         with suppress(TimeoutError):
             async with asyncio.timeout(check_s):
                 await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
-    if isinstance(strategy, Gepa):
+    if isinstance(strategy, Gepa) and uses_workers:
         with suppress(TimeoutError):
             async with asyncio.timeout(check_s):
                 await check_reflection(mesh, program, space, request, strategy.reflection_model)
@@ -256,7 +279,7 @@ def _divide(
     if given_test is None:
         return pool, train or [], unseen(test, ())
     used = [*examples, *(train or ()), *(one for one in given_test if inputs.key(one) in seen)]
-    return pool, train or [], _unseen_part(given_test, used, inputs.key)
+    return pool, train or [], unseen_part(given_test, used, inputs.key)
 
 
 def _divide_by_rows(
@@ -275,7 +298,7 @@ def _divide_by_rows(
             raise InvalidInput(
                 "an earlier release started this run without a test set; leave it out, or start a new run"
             )
-        return scored, training, _unseen_part(given_test, [*scored, *training], None)
+        return scored, training, unseen_part(given_test, [*scored, *training], None)
     count = int(request.test_share * len(examples)) if version > 1 else 0
     if is_halved:
         training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
@@ -284,7 +307,8 @@ def _divide_by_rows(
     return scored, training, test
 
 
-def _unseen_part(given: Sequence[Example], used: Sequence[Example], key: Key | None) -> list[Example]:
+def unseen_part(given: Sequence[Example], used: Sequence[Example], key: Key | None) -> list[Example]:
+    """Return the given test examples that are not among `used`. Warns of the others, or raises InvalidInput."""
     if not (test := unseen(given, used, key)):
         raise InvalidInput("the test set has no example that the search does not use; give separate examples")
     if len(test) < len(given):

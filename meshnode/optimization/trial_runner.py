@@ -93,7 +93,10 @@ class TrialRunner:
     def settings(self, state: State, seed: int) -> Settings:
         """Return the settings that evaluate a state. With one seed, concurrent states would pick the same nodes."""
         request, limits = self._request, SchedulerLimits(hedge_samples=HEDGE_SAMPLES)
+        # Hedged requests would waste the rate limit, and a job could not replay them.
+        may_hedge = self._pace is None and request.in_process is None
         return Settings(
+            local=None if request.in_process is None else request.in_process.run,
             metric=request.metric,
             distributed=request.distributed,
             state=to_json(state) if state else None,
@@ -107,8 +110,7 @@ class TrialRunner:
             repeats_server_failures=True,
             keep_results=False,
             run_id=self._run_id,
-            # Hedged requests would waste the rate limit.
-            limits=limits if self._pace is None else dataclasses.replace(limits, hedge_factor=0.0),
+            limits=limits if may_hedge else dataclasses.replace(limits, hedge_factor=0.0),
             seed=request.seed + seed,
             pace=self._pace,
             good_examples=self._good_examples[str(state.get(MODEL))],
@@ -224,6 +226,8 @@ class TrialRunner:
         totals = [self.spent, *(batch.spent for batch in evaluation.running.values())]  # each is that of the whole run
         if evaluation.last is not None:
             totals.append(evaluation.last.spent)
+        if self._request.in_process is not None:
+            totals.append(self._request.in_process.spent())
         self.warnings |= evaluation.warnings
         self.spent = max(filter(None, reversed(totals)), key=lambda spent: (spent.calls, spent.usd), default=None)
         self._on_change()

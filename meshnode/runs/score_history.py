@@ -31,6 +31,13 @@ class _Report(msgspec.Struct, frozen=True):
     instructions: dict[str, str] = {}
 
 
+class OptimizerReport(msgspec.Struct, frozen=True):
+    """The `report` of a program that `meshnode.dspy` compiled: its lines by label, and its score if it was tested."""
+
+    report: dict[str, str]
+    held_out_score: float | None = None
+
+
 class ObservedEvaluation(msgspec.Struct, frozen=True):
     """One evaluation. score: as DSPy reports it, in percent. at: its end, in Unix time. prompt: a key of `prompts`."""
 
@@ -47,11 +54,15 @@ class ObservedEvaluation(msgspec.Struct, frozen=True):
 
 
 class ScoreHistory(msgspec.Struct):
-    """evaluations: oldest first. prompts: instructions by predictor name. is_trimmed: a limit has dropped some."""
+    """evaluations: oldest first. prompts: instructions by predictor name. is_trimmed: a limit has dropped some.
+
+    result: the latest optimizer's report.
+    """
 
     evaluations: list[ObservedEvaluation] = []
     prompts: dict[str, dict[str, str]] = {}
     is_trimmed: bool = False
+    result: OptimizerReport | None = None
 
     @classmethod
     def load(cls, checkpoint: Checkpoint | None) -> ScoreHistory:
@@ -71,7 +82,12 @@ class ScoreHistory(msgspec.Struct):
 
     def summary(self) -> dict[str, Any]:
         """Return the fields for the run's summary."""
-        return {} if (best := self.best) is None else {"score": best.score, "score_examples": best.examples}
+        report = {} if self.result is None else {"report": self.result.report}
+        if self.result is not None and self.result.held_out_score is not None:
+            return {**report, "score": self.result.held_out_score}
+        return (
+            report if (best := self.best) is None else {**report, "score": best.score, "score_examples": best.examples}
+        )
 
 
 class ScoreRecorder:
@@ -83,11 +99,14 @@ class ScoreRecorder:
 
     def add(self, lines: Iterable[bytes], redact: Callable[[str], str]) -> bool:
         """Add the reports of an `EvaluationObserver`, and return whether any was new. Invalid lines are skipped."""
-        history, count = self.history, len(self.history.evaluations)
+        history, count, result = self.history, len(self.history.evaluations), self.history.result
         for line in lines:
             try:
                 report = msgspec.json.decode(line, type=_Report)
             except UNDECODABLE:
+                with suppress(*UNDECODABLE):
+                    found = msgspec.json.decode(line, type=OptimizerReport)
+                    history.result = OptimizerReport(_storable(found.report, redact), found.held_out_score)
                 continue
             if not (0 < report.examples < 2**31 and 0 <= report.demos < 2**31):
                 continue
@@ -100,7 +119,7 @@ class ScoreRecorder:
                 history.prompts[key] = prompt
                 history.evaluations.append(evaluation)
         if len(history.evaluations) == count:
-            return False
+            return history.result != result
         self._trim()
         return True
 

@@ -266,6 +266,7 @@ def _print(
     }
     print_pairs(
         {
+            **summary.get("report", {}),
             "run": run.run_id,
             "kind": run.kind,
             "program": title_of(run),

@@ -17,6 +17,8 @@
     cache, cache_setup   DSPy's cache, shared across the mesh
     optimizers           parallel Evaluate, BootstrapFewShot and RandomSearch
     wide_gepa            GEPA with concurrent reflections
+    teleprompters        the optimizers of `meshnode.dspy`; report: what they attach to their result
+    script_program       runs a script's own module for their search
     evaluation_store     stores the outcome of mesh.Evaluate as a run
     internals            guarded access to private DSPy and LiteLLM APIs
 

@@ -14,6 +14,7 @@ import dspy
 import structlog
 
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.integrations.dspy.compiled_state import apply_state
 from meshnode.integrations.dspy.link import Link
@@ -24,6 +25,7 @@ log = structlog.get_logger("meshnode.dspy")
 
 _LOCAL = "_meshnode_local_class"
 _NAME = "_meshnode_program"
+_SLOTS = "_meshnode_slots"
 
 
 def remote(link: Link, name: str, program: Any = None) -> Any:
@@ -66,6 +68,11 @@ def program_of(program: Any) -> str | None:
     return getattr(type(program), _NAME, None)
 
 
+def slots_of(program: Any) -> int | None:
+    """Return the worker slots that can run a program or one of its submodules, or None if it has none on a mesh."""
+    return max((getattr(type(part), _SLOTS)() for part in submodules(program) if is_remote(part)), default=0) or None
+
+
 def proxied(link: Link, name: str, base: type) -> type:
     """Create a subclass of `base` that delegates forward to the link."""
 
@@ -97,6 +104,7 @@ def proxied(link: Link, name: str, base: type) -> type:
         "__doc__": base.__doc__,
         _LOCAL: base,
         _NAME: name,
+        _SLOTS: staticmethod(lambda: slots_for(link.mesh, name, {})),
         "forward": forward,
         "__deepcopy__": deepcopy,
         "deepcopy": copied,

@@ -65,6 +65,12 @@ def _append_to_file(line: bytes) -> None:
         os.close(file)
 
 
+def report_result(pairs: dict[str, str], score: float | None) -> None:
+    """Report an optimizer's result to this process's job, if it has one. pairs: its lines by label."""
+    with suppress(KeyError, OSError, ValueError):
+        _append_to_file(_encode({"report": pairs, "held_out_score": score}))
+
+
 def install(module: Any) -> None:
     """Report this process's evaluations to its job. module: the one that defines `Evaluate`."""
     with suppress(AttributeError, TypeError):

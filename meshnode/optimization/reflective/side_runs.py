@@ -13,6 +13,7 @@ from typing import Any
 
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.coordinator import Local
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.outage_handler import GoodExamples
@@ -58,6 +59,8 @@ class SideRuns:
 
     async def instructions_of(self, state: State) -> str | dict[str, str] | None:
         """Return the instructions of a DSPy program in this state; see `instructions.instructions_of`."""
+        if self._request.in_process is not None:
+            return self._request.in_process.instructions_of(state)
         return await instructions_of(self._mesh, self._program, self._runner.settings(state, 0))
 
     async def evaluate(self, batches: Sequence[Batch], *, traced: bool) -> list[list[Row]]:
@@ -86,27 +89,31 @@ class SideRuns:
         """
         if not reflections:
             return []
-        if (model := model or self._program_model) is None or self._models is None:
+        run: Local
+        if (own := self._request.in_process) is not None:
+            tasks = {next(self._slots): own.reflection_task(one) for one in reflections}
+            run, remedy = own.reflect, "fix that, or give another reflection_lm"
+        elif (model := model or self._program_model) is None or self._models is None:
             raise InvalidInput("no model is known to reflect with; name one of the mesh with --reflection-model")
-        tasks = {next(self._slots): one.as_task(model, fields) for one in reflections}
+        else:
+            tasks = {next(self._slots): one.as_task(model, fields) for one in reflections}
+            run = partial(run_reflection, self._models)
+            remedy = "fix that and resume, or name another model of the mesh with --reflection-model"
         for is_retry in (False, True):
-            rows = await self._reflect(tasks, self._models, is_retry)
+            rows = await self._reflect(tasks, run, is_retry)
             errors = [row.error for row in rows if row.error is not None]
             is_down = self._reflection_usd is None or all(map(is_infrastructure_failure, errors))
             if len(errors) < len(rows) or not is_down:
                 return [None if row.error is not None else row.prediction["output"] for row in rows]
-        raise MeshError(
-            f"every reflection with {model!r} failed: {errors[0].message}; fix that and resume, or name another model "
-            "of the mesh with --reflection-model"
-        )
+        raise MeshError(f"every reflection with {model!r} failed: {errors[0].message}; {remedy}")
 
     async def _reflect(
-        self, tasks: Mapping[int, tuple[State, Mapping[str, Any]]], send: Backend, is_retry: bool
+        self, tasks: Mapping[int, tuple[State, Mapping[str, Any]]], run: Local, is_retry: bool
     ) -> list[Row]:
         changes: dict[str, Any] = {
             "metric": NO_METRIC,
             "distributed": False,
-            "local": partial(run_reflection, send),
+            "local": run,
             "task_timeout_s": max(REFLECTION_TIMEOUT_S, self._request.task_timeout_s),
             "good_examples": self._good_reflections,
             "keep_results": True,

@@ -46,6 +46,7 @@ class JobPage {
     const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);
     const { exit_code: code, seconds: duration, replay } = result ?? run.summary;
     drawStats($("about-figures"), [
+      ...reportOf(run),
       bestScoreOf(run),
       ["spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
       budget && ["budget", usd(budget)],

@@ -1,0 +1,84 @@
+"""The report that the optimizers of `meshnode.dspy` attach to their result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from meshnode.core.text.money import dollars
+from meshnode.jobs.startup._meshnode_evaluations import report_result
+from meshnode.optimization.results import HeldOut
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Report:
+    """How a compiled program did. Print it for a summary. Scores are 100 times the metric's mean.
+
+    held_out: the search's best program against the base, on examples that the search never saw; None without any.
+    kept_base: that program tested worse, so the result is the base.
+    model: the name of the chosen LM, if there was a choice. target, meets_target: the option, and whether it is met.
+    usd_per_1000: the cost of 1,000 calls of the result. spent_usd: that of the search. Both are None if unknown.
+    complete: False if the budget ended the search. trials: a summary of each candidate.
+    """
+
+    held_out: HeldOut | None
+    kept_base: bool = False
+    model: str | None = None
+    target: float | None = None
+    meets_target: bool = False
+    usd_per_1000: float | None = None
+    spent_usd: float | None = None
+    complete: bool = True
+    trials: list[dict[str, Any]] = field(default_factory=list)
+
+    @property
+    def score(self) -> float | None:
+        """The held-out score of the program that was returned."""
+        if self.held_out is None:
+            return None
+        return self.held_out.base_score if self.kept_base else self.held_out.score
+
+    def __repr__(self) -> str:
+        return "\n".join(f"{label:16}{text}" for label, text in self._pairs().items())
+
+    def __deepcopy__(self, _: Any) -> Report:
+        return self
+
+    def __reduce__(self) -> Any:
+        """Let a program that was saved whole load without meshnode."""
+        return SimpleNamespace, (), msgspec.to_builtins(self) | {"score": self.score}
+
+    def _pairs(self) -> dict[str, str]:
+        pairs = {"held-out score": "none; give a testset, or at least 40 examples"}
+        if (found := self.held_out) is not None:
+            interval = None if self.kept_base else found.interval
+            within = "" if interval is None else f"95 % interval {interval[0]:.2f} to {interval[1]:.2f}; "
+            failed = f", {found.failed} failed" if found.failed and not self.kept_base else ""
+            pairs["held-out score"] = f"{self.score:.2f} ({within}{found.examples} test examples{failed})"
+            low, high = found.difference_interval
+            pairs["improvement"] = (
+                f"none; the best candidate tested worse ({found.score:.2f}), so this is the base"
+                if self.kept_base
+                else f"{found.difference:+.2f} over the base's {found.base_score:.2f} (95 % interval {low:+.2f} to "
+                f"{high:+.2f}); {'established' if found.established else 'not established'}"
+            )
+        if self.target is not None:
+            met = "met" if found is not None else "met on the scoring set, but not tested"
+            pairs["target"] = f"{self.target:g}: {met if self.meets_target else 'not met'}"
+        if self.model is not None:
+            pairs["model"] = self.model
+        if self.usd_per_1000 is not None:
+            pairs["cost"] = f"{dollars(self.usd_per_1000)} per 1,000 calls"
+        if self.spent_usd is not None:
+            pairs["spent"] = dollars(self.spent_usd) + ("" if self.complete else "; the budget ended the search")
+        return pairs
+
+
+def attach(program: Any, report: Report) -> Any:
+    """Set a program's `report`, and pass it to the job that this process belongs to, if any. Returns the program."""
+    program.report = report
+    report_result(report._pairs(), report.score)
+    return program

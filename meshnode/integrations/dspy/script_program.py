@@ -1,0 +1,290 @@
+"""Runs a script's own module, metric and models for the search, on threads of that script.
+
+The search sees each example as a row of JSON values with a number, and each prediction as the key of its trace. So
+examples, demos and traces keep their real objects, whatever their types.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import hashlib
+import inspect
+import random
+import re
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache, partial
+from typing import Any
+
+import dspy
+from msgspec.structs import replace
+
+from meshnode import usage
+from meshnode.account import Account
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.text.json_text import from_json, to_json
+from meshnode.core.text.money import dollars
+from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.evaluation.metrics.results import measure
+from meshnode.evaluation.results import Spent
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
+from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy.recording import MetricsUsageTracker
+from meshnode.integrations.dspy.structure import named_predictors
+from meshnode.integrations.dspy.wide_gepa import propose_whole
+from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
+from meshnode.models.limits.prices import cost_of
+from meshnode.optimization.reflective import WIDTH
+from meshnode.optimization.reflective.reflection_tasks import CUT_OFF, Reflection
+from meshnode.optimization.search_space import State, digest
+from meshnode.programs.state_validation import MODEL
+from meshnode.programs.tasks.observation import TaskObserver, TaskOptions, fact
+from meshnode.programs.tasks.result import Observed
+
+ROW, TRACE = "mesh.row", "mesh.trace"
+MAX_CHARACTERS = 2000  # of a string in a row; a hash stands for the rest
+MAX_COPIES = 64
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # differs in each process
+
+
+class ScriptProgram:
+    """An `InProcessProgram` for a DSPy module. It runs in the DSPy context in which it was created; `close` it.
+
+    models: the candidates' LMs by name. budget_usd: no task starts once this much is spent.
+    """
+
+    def __init__(
+        self,
+        student: Any,
+        metric: Callable[..., Any],
+        slots: int,
+        *,
+        models: Mapping[str, Any] = {},
+        reflection_lm: Any = None,
+        budget_usd: float | None = None,
+    ) -> None:
+        observe_requests()
+        self.slots = slots
+        self.inputs: list[str] = []
+        self.demos = [_as_row(demo) for one in named_predictors(student).values() for demo in one.demos]
+        self.unpriced = [name for name, lm in models.items() if cost_of(usage.Use(lm.model, 1)) is None]
+        self._student, self._metric, self._models, self._reflection_lm = student, metric, models, reflection_lm
+        self._arguments = next((count for count in (2, 3, 5) if _takes(metric, count)), 0)
+        if not self._arguments:
+            raise InvalidInput("the metric must be a function of (example, prediction, trace=None)")
+        self._budget_usd = budget_usd
+        self._examples: list[Any] = []
+        self._numbers: dict[bytes, int] = {}
+        self._runs: dict[int, dict[str, Any]] = {}  # by trace key, in the format of DSPy's trajectories
+        self._running_copy = lru_cache(MAX_COPIES)(self._copy_to_run)
+        self._spent: Spent | None = None
+        self._context = contextvars.copy_context()
+        self._threads = ThreadPoolExecutor(slots, thread_name_prefix="optimize")
+        self._reflections = ThreadPoolExecutor(WIDTH, thread_name_prefix="reflection")
+
+    def rows(self, examples: Iterable[Any], name: str) -> list[dict[str, Any]]:
+        """Register examples, and return their rows. Equal examples get one number. Raises InvalidInput."""
+        rows = []
+        for index, example in enumerate(examples):
+            try:
+                self.inputs += [field for field in example.inputs() if field not in self.inputs]
+            except (AttributeError, ValueError):
+                raise InvalidInput(f"{name}[{index}] must be a dspy.Example(…).with_inputs(…)") from None
+            row = _as_row(example)
+            if (number := self._numbers.setdefault(pack(row), len(self._examples))) == len(self._examples):
+                self._examples.append(example)
+            rows.append({**row, ROW: number})
+        return rows
+
+    def build(self, state: State) -> Any:
+        """Return a copy of the module in a state."""
+        module = self._student.deepcopy()
+        for name, predictor in module.named_predictors():  # without those of compiled submodules
+            if "demos" in state:
+                predictor.demos = [one for demo in state["demos"] if (one := self._demo(demo, name)) is not None]
+            if name in state.get("instructions", ()):
+                predictor.signature = predictor.signature.with_instructions(state["instructions"][name])
+        if MODEL in state:
+            for predictor in named_predictors(module).values():
+                predictor.lm = self._models[state[MODEL]]
+        return module
+
+    def instructions_of(self, state: State) -> dict[str, str]:
+        """Return the instructions in a state, by predictor."""
+        return {name: one.signature.instructions for name, one in self.build(state).named_predictors()}
+
+    def spent(self) -> Spent | None:
+        """Return the usage of the program, the metric and the reflections so far, at list prices."""
+        return self._spent
+
+    def close(self) -> None:
+        """Drop the tasks that have not started."""
+        for threads in (self._threads, self._reflections):
+            threads.shutdown(wait=False, cancel_futures=True)
+
+    async def run(self, task: RunTask) -> TaskReply:
+        """Run and score one example."""
+        return await self._in_thread(self._threads, self._run, task)
+
+    async def reflect(self, task: RunTask) -> TaskReply:
+        """Write one instruction with DSPy's proposer."""
+        return await self._in_thread(self._reflections, self._reflect, task)
+
+    def reflection_task(self, reflection: Reflection) -> tuple[State, Mapping[str, Any]]:
+        """Return the state and the example of a reflection's task."""
+        return {}, {
+            "predictor": reflection.predictor,
+            "runs": [row.prediction[TRACE] for row in reflection.rows if row.prediction],
+            "errors": [
+                f"{row.error.type}: {row.error.message}" for row in reflection.rows if row.error and not row.prediction
+            ],
+            "instructions": reflection.instructions,
+        }
+
+    async def _in_thread(self, threads: ThreadPoolExecutor, work: Callable[..., TaskReply], task: RunTask) -> TaskReply:
+        def metered() -> tuple[TaskReply, list[usage.Use]]:
+            if self._budget_usd is not None and self._spent is not None and self._spent.usd >= self._budget_usd:
+                error = BudgetUsedUp(f"the budget of {dollars(self._budget_usd)} is used up", run_id=task.run_id)
+                return TaskReply(error=TaskError.from_exception(error)), []
+            usage.counted_also.set(tally := usage.Tally())
+            with dspy.context(usage_tracker=MetricsUsageTracker()):
+                reply = work(task, tally)
+            return reply, [*(reply.account.uses if reply.account else ()), *tally.take()]
+
+        reply, uses = await asyncio.wrap_future(threads.submit(self._context.copy().run, metered))
+        for use in uses:
+            before, usd = self._spent or Spent(0.0, 0, 0, 0), cost_of(use)
+            self._spent = Spent(
+                before.usd + (usd or 0.0),
+                before.calls + use.answered,
+                before.prompt_tokens + use.prompt_tokens,
+                before.completion_tokens + use.completion_tokens,
+                before.unpriced_calls + (use.answered if usd is None else 0),
+            )
+        return self._ranked(reply, task) if self.unpriced and task.options and task.options.model else reply
+
+    def _ranked(self, reply: TaskReply, task: RunTask) -> TaskReply:
+        """Give a row a nominal cost that puts the models in their listed order, since their prices are unknown."""
+        assert task.options is not None
+        uses = reply.account.uses if reply.account else []
+        tokens = sum(use.prompt_tokens + use.completion_tokens for use in uses)
+        money = (1000 + min(tokens, 9000)) * 30 ** list(self._models).index(task.options.model)
+        return replace(reply, account=Account([usage.Use(task.options.model, 1, priced=1, money=money)]))
+
+    def _run(self, task: RunTask, tally: usage.Tally) -> TaskReply:
+        options, number, started = task.options or TaskOptions(), unpack(task.example)[ROW], time.perf_counter()
+        state = _state_of(task.state, options.model)
+        key = int(digest({**state, ROW: number, "traced": options.traced})[:12], 16)
+        example, trace = self._examples[number], list[Any]()
+        observer = TaskObserver(TaskOptions(cache=options.cache))
+        reply = TaskReply(observed=Observed((fact("models", options.model, {}),)), is_paid=True)
+        try:
+            module, lm = self._running_copy(task.state, options.model, options.cache)
+            with dspy.context(lm=lm, trace=trace, **{OBSERVER_SETTING: observer}):
+                prediction = module(**example.inputs())
+            reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge
+            run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
+            names = {id(predictor): name for name, predictor in module.named_predictors()}
+            run["steps"] = [(names.get(id(one)), inputs, outputs) for one, inputs, outputs in trace]
+            run["trace"] = trace if options.traced else []  # it holds the copy of the module
+            score, details = measure({"metric": self._scored}, example, prediction)
+            run |= {"score": score, "feedback": details.feedback if details else ""}
+            reply = replace(reply, score=score, scores=details)
+        except Exception as error:  # whatever the program or the metric raises is the row's outcome
+            reply = replace(reply, error=TaskError.from_exception(error))
+        return replace(reply, seconds=time.perf_counter() - started)
+
+    def _copy_to_run(self, state: bytes | None, model: str, uses_cache: bool) -> tuple[Any, Any]:
+        """Return the module and the default LM for a state's tasks, which share them as those of `dspy.Evaluate` do."""
+        module, lm = self.build(_state_of(state, model)), dspy.settings.lm
+        if uses_cache:
+            return module, lm
+        for predictor in named_predictors(module).values():
+            predictor.lm = predictor.lm and predictor.lm.copy(cache=False)
+        return module, lm and lm.copy(cache=False)
+
+    def _scored(self, example: Any, prediction: Any) -> Any:
+        return self._metric(example, prediction, *[None] * (self._arguments - 2))
+
+    def _demo(self, demo: Mapping[str, Any], predictor: str) -> Any:
+        """Return a labelled example, or a teacher's last call of this predictor, if it made one."""
+        if TRACE not in demo:
+            return self._examples[demo[ROW]]
+        calls = [(inputs, outputs) for name, inputs, outputs in self._runs[demo[TRACE]]["steps"] if name == predictor]
+        return dspy.Example({"augmented": True, **calls[-1][0], **calls[-1][1]}) if calls else None
+
+    def _reflect(self, task: RunTask, tally: usage.Tally) -> TaskReply:
+        wanted = unpack(task.example)
+        name, runs = wanted["predictor"], [self._runs[key] for key in wanted["runs"]]
+        candidate, records = {name: wanted["instructions"]}, []
+        try:
+            [adapter] = internals.use(internals.GEPA_ADAPTER)
+            for run in runs:
+                if any(step[0] == name for step in run["steps"]):
+                    feedback, rng = {name: partial(self._feedback, name, run)}, random.Random(wanted["runs"][0])
+                    dspys = adapter(self._student, self._metric, feedback, rng=rng)
+                    records += dspys.make_reflective_dataset(candidate, _Batch([run]), [name])[name]
+            records += [
+                {"Inputs": {}, "Generated Outputs": "None.", "Feedback": f"The program failed with {error}"}
+                for error in wanted["errors"]
+            ]
+            propose = adapter(self._student, self._metric, {}, reflection_lm=self._reflection_lm).propose_new_texts
+            texts = propose_whole(propose, candidate, {name: records}, [name]) if records else candidate
+        except Exception as error:
+            return TaskReply(error=TaskError.from_exception(error))
+        if name not in texts:
+            return TaskReply(error=TaskError("CutOff", CUT_OFF, code="CutOff"))
+        return TaskReply(pack({"output": f"```\n{texts[name]}\n```"}), account=Account(tally.take()), is_paid=True)
+
+    def _feedback(self, name: str, run: Mapping[str, Any], **call: Any) -> dict[str, Any]:
+        """Return the metric's feedback on a predictor's call, or else the score and the labels."""
+        example, feedback = run["example"], run.get("feedback")
+        if _takes(self._metric, 5):
+            predictor = next(one for one, inputs, _ in run["trace"] if inputs is call["predictor_inputs"])
+            about = run["trace"], name, [(predictor, call["predictor_inputs"], call["predictor_output"])]
+            feedback = getattr(self._metric(example, run["prediction"], *about), "feedback", None) or feedback
+        expected = f" The expected outputs are {labels}." if (labels := example.labels().toDict()) else ""
+        return {"score": run["score"], "feedback": feedback or f"The program scored {run['score']:g}.{expected}"}
+
+
+class _Batch:
+    """The part of GEPA's `EvaluationBatch` from which DSPy makes its records."""
+
+    def __init__(self, trajectories: Sequence[Mapping[str, Any]]) -> None:
+        self.trajectories = trajectories
+
+
+def _state_of(state: bytes | None, model: str) -> dict[str, Any]:
+    return {**from_json(state or b"{}"), **({MODEL: model} if model else {})}
+
+
+def _takes(metric: Callable[..., Any], count: int) -> bool:
+    try:
+        inspect.signature(metric).bind(*[None] * count)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def _as_row(example: Any) -> dict[str, Any]:
+    return {name: _as_json(value) for name, value in dict(example).items()}
+
+
+def _as_json(value: Any) -> Any:
+    """Return a short JSON value that is equal for equal values, also in another process."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(_as_json, value), key=repr)
+    found: Any = from_json(to_json(value, _contents))
+    if len(text := found if isinstance(found, str) else to_json(found).decode()) <= MAX_CHARACTERS:
+        return found
+    return f"{text[:MAX_CHARACTERS]} {hashlib.sha256(text.encode(errors='replace')).hexdigest()}"
+
+
+def _contents(value: Any) -> Any:
+    for method in ("toDict", "tolist", "tobytes"):  # DSPy's examples, arrays, PIL's images
+        if callable(convert := getattr(value, method, None)):
+            return convert()
+    fields = {name: one for name, one in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    return fields if fields and not callable(value) else _ADDRESS.sub("", repr(value))

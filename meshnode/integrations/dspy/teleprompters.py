@@ -1,0 +1,215 @@
+"""The optimizers of `meshnode.dspy`, which need no app and no node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from typing import Any, TypeVar
+
+import dspy
+import structlog
+from dspy.teleprompt import Teleprompter
+from msgspec.structs import asdict, replace
+
+from meshnode.core.serialization import pack
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy.proxy import slots_of
+from meshnode.integrations.dspy.report import Report, attach
+from meshnode.integrations.dspy.script_program import ScriptProgram
+from meshnode.integrations.dspy.wide_gepa import MeshGEPA
+from meshnode.optimization import held_out
+from meshnode.optimization.data_split import find_inputs
+from meshnode.optimization.in_process import lone_mesh
+from meshnode.optimization.optimizer import run_optimization
+from meshnode.optimization.reflective.wide_steps import width_for_threads
+from meshnode.optimization.request import InProcessRequest, optimization_request, unseen_part
+from meshnode.optimization.results import OptimizationResult, summary
+from meshnode.programs.state_validation import MODEL
+
+log = structlog.get_logger("meshnode.dspy")
+
+T = TypeVar("T")
+
+TASK_TIMEOUT_S = 86_400.0  # a thread cannot be stopped; the LMs have their own timeouts
+
+
+class Optimize(Teleprompter):
+    """Searches a module's demos, instructions and model, and tests the result on examples that it has not seen.
+
+    metric: a DSPy metric of any scale; higher is better. With the five arguments of `dspy.GEPA`, its feedback is used.
+    lms: the models to choose among. If one has no list price, list the cheapest first.
+    target: a score, such as 85. The result is then the cheapest program that reaches it, or else the best one.
+    reflection_lm: writes instructions with GEPA. Without it, only demos and models vary.
+    budget_usd: ends the search once about this much is spent, at list prices.
+    max_trials: the number of candidates, including the base. max_demos: for each predictor; 0 for none.
+    num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`. seed: of all random choices.
+    """
+
+    def __init__(
+        self,
+        metric: Callable[..., Any],
+        *,
+        lms: Sequence[Any] = (),
+        target: float | None = None,
+        reflection_lm: Any = None,
+        budget_usd: float | None = None,
+        max_trials: int = 20,
+        max_demos: int = 8,
+        num_threads: int | None = None,
+        seed: int = 0,
+    ) -> None:
+        lms = [lms] if isinstance(lms, dspy.BaseLM | str) else list(lms or ())
+        if not all(isinstance(lm, dspy.BaseLM) for lm in [*lms, *filter(None, [reflection_lm])]):
+            raise InvalidInput("lms and reflection_lm take models, such as dspy.LM('openai/gpt-4o-mini')")
+        if num_threads is not None and (not isinstance(num_threads, int) or num_threads < 1):
+            raise InvalidInput(f"num_threads is {num_threads!r}; give an integer of 1 or more")
+        self.metric, self.lms, self.target, self.reflection_lm = metric, lms, target, reflection_lm
+        self.budget_usd, self.max_trials, self.max_demos = budget_usd, max_trials, max_demos
+        self.num_threads, self.seed = num_threads, seed
+
+    def compile(
+        self,
+        student: Any,
+        *,
+        trainset: Iterable[Any],
+        valset: Iterable[Any] | None = None,
+        testset: Iterable[Any] | None = None,
+    ) -> Any:
+        """Return a copy of `student` in its best state, with a `Report` in `report`. The base wins if it tests better.
+
+        trainset: for demos and reflections. valset: scores the candidates; by default, half of `trainset`.
+        testset: by default, a quarter of `valset` or `trainset`, if that makes 10 examples.
+
+        Raises InvalidInput, or MeshError if no example succeeds or an outage does not end.
+        """
+        if not isinstance(student, dspy.Module) or not student.predictors():
+            raise InvalidInput("the program must be a dspy.Module with a predictor that is not compiled yet")
+        models: dict[str, Any] = {}
+        for number, lm in enumerate(self.lms, 1):
+            models[f"{lm.model} ({number})" if lm.model in models else lm.model] = lm
+        threads = self.num_threads or slots_of(student) or dspy.settings.num_threads
+        options: dict[str, Any] = {"models": models, "reflection_lm": self.reflection_lm, "budget_usd": self.budget_usd}
+        with closing(ScriptProgram(student, self.metric, threads, **options)) as program:
+            if program.unpriced and len(models) > 1:
+                log.warning(f"{program.unpriced[0]} has no list price, so lms are taken to be listed cheapest first")
+            own = student.predictors()[0].lm or dspy.settings.lm
+            base = next(({MODEL: name} for name, lm in models.items() if lm is own), {})
+            found = self._search(program, type(student).__name__, base, list(models), trainset, valset, testset)
+            is_worse = found.held_out is not None and found.held_out.difference < 0 and not found.meets_target
+            chosen = found.trials[0 if is_worse else found.best]
+            best = program.build(chosen.candidate.state)
+        internals.mark_compiled(best)
+        if found.spent is not None and found.spent.unpriced_calls and self.budget_usd is not None:
+            log.warning(
+                "budget_usd did not count the models without a list price; run the script as a job to limit them"
+            )
+        report = Report(
+            held_out=found.held_out,
+            kept_base=is_worse,
+            model=chosen.candidate.state.get(MODEL),
+            target=found.target,
+            meets_target=found.meets_target,
+            usd_per_1000=None if program.unpriced else chosen.usd_per_1000,
+            spent_usd=None if found.spent is None or found.spent.unpriced_calls else found.spent.usd,
+            complete=found.complete,
+            trials=[summary(replace(one, cost_usd=None) if program.unpriced else one) for one in found.trials],
+        )
+        return attach(best, report)
+
+    def _search(
+        self,
+        program: ScriptProgram,
+        name: str,
+        base: dict[str, str],
+        models: list[str],
+        trainset: Iterable[Any],
+        valset: Iterable[Any] | None,
+        testset: Iterable[Any] | None,
+    ) -> OptimizationResult:
+        train = program.rows(trainset, "trainset")
+        options: dict[str, Any] = {
+            "metric": "metric",
+            "strategy": "bootstrap",
+            "base": base,
+            "train": None if valset is None else train,
+            "test": None if testset is None else program.rows(testset, "testset"),
+            "models": models,
+            "distributed": False,
+            "task_timeout_s": TASK_TIMEOUT_S,
+            **{one: getattr(self, one) for one in ("target", "budget_usd", "max_trials", "max_demos", "seed")},
+        }
+        if self.reflection_lm is not None:
+            options |= {
+                "strategy": "gepa",
+                "options": {"width": width_for_threads(program.slots)},
+                "reflection_model": self.reflection_lm.model,
+            }
+        scored = train if valset is None else program.rows(valset, "valset")
+        request = InProcessRequest(**asdict(optimization_request(name, options)), program=program)
+        found = _wait_for(run_optimization(lone_mesh(name, program.slots), name, scored, request, None))
+        if all(trial.failed == trial.examples for trial in found.trials):
+            raise MeshError(f"no example succeeded with any candidate: {found.trials[0].error}")
+        return found
+
+
+class GEPA(MeshGEPA):
+    """A `dspy.GEPA` that takes the same arguments, reflects concurrently, and can test its result.
+
+    width: the proposals in each step; by default, it follows from the budget, the threads and the search's progress.
+    """
+
+    def compile(self, student: Any, *, testset: Iterable[Any] | None = None, **options: Any) -> Any:
+        """Return the best program, with a `Report` in `report`; see `dspy.GEPA`.
+
+        testset: examples for the held-out score, outside the budget. If the base does better there, it is the result.
+        """
+        self._mesh_threads = lambda: slots_of(student)
+        if testset is None:
+            return attach(super().compile(student, **options), Report(held_out=None))
+        threads = self.num_threads or slots_of(student) or dspy.settings.num_threads
+        with closing(ScriptProgram(student, self.metric_fn, threads)) as base:
+            examples = list(testset)
+            given = base.rows(examples, "testset")
+            used = base.rows([*options["trainset"], *(options.get("valset") or ())], "trainset")
+            inputs = find_inputs(given, base.inputs, {"demos": base.demos})
+            test = unseen_part(given, [*used, *(one for one in given if inputs.key(one) in inputs.seen)], inputs.key)
+            best = super().compile(student, **options)
+            before = after = _wait_for(_rows_of(base, test))
+        if best.dump_state() != student.dump_state():
+            with closing(ScriptProgram(best, self.metric_fn, threads)) as tuned:
+                tuned.rows(examples, "testset")  # they get the same numbers
+                after = _wait_for(_rows_of(tuned, test))
+        found = held_out.measure(test, before, after, inputs.key)
+        if is_worse := found is not None and found.difference < 0:
+            details, best = getattr(best, "detailed_results", None), student.deepcopy()
+            if details is not None:
+                best.detailed_results = details
+        return attach(best, Report(held_out=found, kept_base=is_worse))
+
+
+async def _rows_of(program: ScriptProgram, examples: Sequence[Any]) -> dict[int, Row]:
+    replies = await asyncio.gather(*(program.run(RunTask("", pack(one))) for one in examples))
+    return {index: Row(index, reply.score or 0.0, error=reply.error) for index, reply in enumerate(replies)}
+
+
+def _wait_for(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on a loop in a new thread, since a notebook's thread has one already. Ctrl-C cancels it."""
+    started: Future[asyncio.Task[T]] = Future()
+
+    async def main() -> T:
+        started.set_result(task := asyncio.create_task(work))
+        return await task
+
+    with ThreadPoolExecutor(1, thread_name_prefix="search") as thread:
+        result = thread.submit(contextvars.Context().run, asyncio.run, main())
+        try:
+            return result.result()
+        finally:
+            if not result.done():
+                started.result().get_loop().call_soon_threadsafe(started.result().cancel)

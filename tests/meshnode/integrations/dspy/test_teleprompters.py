@@ -1,0 +1,134 @@
+"""`meshnode.dspy` optimizes a script's own module, against a model behind HTTP and without a node."""
+
+import json
+import re
+from collections import Counter
+
+import dspy
+import pytest
+
+from meshnode.dspy import GEPA, Optimize
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.jobs.startup._meshnode_evaluations import FILE
+from meshnode.runs.score_history import ScoreRecorder
+from tests.meshnode.integrations.dspy.model import Model, _text
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]
+
+
+class Router(Model):
+    """Knows a topic's team from a demo or a rule. "gpt-4o" always knows it, and "writer" writes all rules."""
+
+    def __init__(self):
+        super().__init__()
+        self.bodies, self.finish_reason = [], "stop"
+
+    def answer(self, body):
+        self.bodies.append(body)
+        *shown, asked = (_text(one["content"]) for one in body["messages"])
+        if body["model"] == "writer":
+            rules = " ".join(f"topic{number}" for number in range(4))
+            content = json.dumps({"new_instruction": rules}) if "new_instruction" in str(body) else f"```\n{rules}\n```"
+        else:
+            topic = re.findall(r"topic\d", asked)[-1]
+            team = f"team{topic[-1]}" if body["model"] == "gpt-4o" or topic in " ".join(shown) else "unknown"
+            content = f"[[ ## team ## ]]\n{team}" if "## team" in asked else json.dumps({"team": team})
+        choice = {"index": 0, "message": {"role": "assistant", "content": content}}
+        choice["finish_reason"] = self.finish_reason if body["model"] == "writer" else "stop"
+        tokens = 100 * len(body["messages"])
+        usage = {"prompt_tokens": tokens, "completion_tokens": 5, "total_tokens": tokens + 5}
+        return {"id": "x", "object": "chat.completion", "model": body["model"], "choices": [choice], "usage": usage}
+
+    def lm(self, name):
+        return dspy.LM(f"openai/{name}", api_base=self.base, api_key="none", model_type="chat", cache=False)
+
+
+@pytest.fixture
+def router():
+    server = Router()
+    with dspy.context(lm=server.lm("gpt-4o-mini")):
+        yield server
+    server.close()
+
+
+def tickets(first, last):
+    return [
+        dspy.Example(ticket=f"{number} on topic{number % 4}", team=f"team{number % 4}").with_inputs("ticket")
+        for number in range(first, last)
+    ]
+
+
+def routed(example, prediction, trace=None, pred_name=None, pred_trace=None):
+    return example.team == prediction.team
+
+
+DATA = {"trainset": tickets(0, 12), "valset": tickets(12, 20), "testset": tickets(20, 28)}
+SMALL = {"max_trials": 5, "max_demos": 4}
+
+
+def test_it_finds_the_cheapest_model_on_target_and_reports_to_its_job(router, tmp_path, monkeypatch):
+    (reports := tmp_path / "reports").touch()
+    monkeypatch.setenv(FILE, str(reports))
+    student, lms = dspy.Predict("ticket -> team"), [router.lm("gpt-4o"), router.lm("gpt-4o-mini")]
+    best = Optimize(routed, lms=lms, target=85, **SMALL).compile(student, **DATA)
+    assert (best.lm, len(best.demos), student.demos, student.lm) == (lms[1], 4, [], None)
+    assert (best.report.score, best.report.meets_target) == (100, True)
+    assert 0 < best.report.usd_per_1000 < 0.4
+    best.save(tmp_path / "best.json")
+    student.load(tmp_path / "best.json")
+    assert (student.lm.model, len(student.demos)) == ("openai/gpt-4o-mini", 4)
+    (recorder := ScoreRecorder(None)).add(reports.read_bytes().splitlines(), str)
+    summary = recorder.history.summary()
+    assert summary["score"] == 100
+    assert summary["report"]["held-out score"] in str(best.report)
+
+
+def test_its_requests_do_not_depend_on_timing(router):
+    sent = []
+    for threads in (1, 16):
+        router.bodies.clear()
+        Optimize(routed, num_threads=threads, **SMALL).compile(dspy.Predict("ticket -> team"), trainset=tickets(0, 48))
+        sent.append(Counter(json.dumps(body["messages"]) for body in router.bodies))
+    assert sent[0] == sent[1]
+
+
+@pytest.mark.parametrize("factor", [1, -1], ids=["grades", "errors"])
+def test_it_reflects_with_dspys_proposer_on_any_scale(router, factor):
+    def graded(example, prediction):
+        return (5 if factor > 0 else -1) if routed(example, prediction) else (1 if factor > 0 else -9)
+
+    optimizer = Optimize(graded, reflection_lm=router.lm("writer"), max_demos=0, max_trials=2)
+    best = optimizer.compile(dspy.Predict("ticket -> team"), **DATA)
+    assert best.signature.instructions == "topic0 topic1 topic2 topic3"
+    assert best.report.held_out.established
+    assert any("The expected outputs are" in str(body) for body in router.bodies if body["model"] == "writer")
+
+
+def test_a_cut_off_reflection_is_never_an_instruction(router):
+    router.finish_reason, student = "length", dspy.Predict("ticket -> team")
+    with pytest.raises(MeshError, match="max_tokens"):
+        Optimize(routed, reflection_lm=router.lm("writer"), max_demos=0).compile(student, **DATA)
+    best = GEPA(routed, reflection_lm=router.lm("writer"), max_metric_calls=12).compile(student, **DATA)
+    assert best.signature.instructions == student.signature.instructions
+
+
+@pytest.mark.parametrize("kind", [Optimize, GEPA])
+def test_the_base_is_returned_if_it_tests_better(router, kind):
+    test = [one.copy(team="unknown").with_inputs("ticket") for one in DATA["testset"]]
+    options = SMALL if kind is Optimize else {"reflection_lm": router.lm("writer"), "max_metric_calls": 12}
+    student = dspy.Predict("ticket -> team")
+    best = kind(routed, **options).compile(student, **DATA | {"testset": test})
+    assert (best.report.kept_base, best.report.score, best.report.held_out.score) == (True, 100, 0)
+    assert best.dump_state() == student.dump_state()
+
+
+def test_the_budget_ends_the_search(router):
+    best = Optimize(routed, budget_usd=0.005, max_demos=3).compile(dspy.Predict("ticket -> team"), **DATA)
+    assert not best.report.complete
+    assert best.report.spent_usd < 0.005 + 8 * 0.0003, "only the requests in flight exceed it"
+
+
+def test_examples_without_inputs_are_rejected(router):
+    with pytest.raises(InvalidInput, match=r"trainset\[0\].*with_inputs"):
+        Optimize(routed).compile(dspy.Predict("ticket -> team"), trainset=[dspy.Example(ticket="a")])
+    assert not router.bodies
