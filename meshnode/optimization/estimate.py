@@ -18,6 +18,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.prices import price_of
 from meshnode.models.routing.advertisements import Offer
 from meshnode.optimization import cost_rules, mutation
+from meshnode.optimization.reflective.contents import without_media
 from meshnode.optimization.request import OptimizationRequest, PreparedSearch, prepare
 from meshnode.optimization.search_space import State
 from meshnode.optimization.state_precheck import predictors_of
@@ -29,7 +30,9 @@ CHARACTERS_PER_TOKEN = 4
 MARKUP_CHARACTERS = 20  # around each field
 TEMPLATE_CHARACTERS = 500  # the fixed part of a prompt
 UNKNOWN_TOKENS = 150  # of a field that the data does not have, such as reasoning
-SAMPLE = 200  # examples, and candidates
+IMAGE_TOKENS = 1000
+LEAST_REFLECTED = 0.5  # of the minibatches; one without a mistake gets no reflection
+SAMPLE = 2000  # examples, and candidates
 
 
 class OptimizationEstimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,8 +74,8 @@ def _estimate(
     offers: Mapping[str, Offer],
 ) -> OptimizationEstimate:
     space, rng, others = search.space, random.Random(request.seed), search.max_trials - 1
-    sample = rng.sample(list(space.examples), min(SAMPLE, len(space.examples)))
-    lengths = {name: fmean(len(str(one.get(name, ""))) for one in sample) for name in sample[0]}
+    lengths = _lengths(space.examples, rng)
+    demo_lengths = _lengths(space.demos, rng) or lengths
     notes = [f"tokens are estimated from text lengths, with {UNKNOWN_TOKENS} for each field that is not in the data"]
     if not predictors:
         notes.append("each program run is taken to send one request; tool loops, retries and judges are not counted")
@@ -83,16 +86,22 @@ def _estimate(
         notes.append("each predictor is taken to run once; tool loops, retries and judges are not counted")
     states = [space.base, *(one.state for one in mutation.starting_candidates(space, rng))][: others + 1]
     states += [mutation.draw(space, rng) for _ in range(min(SAMPLE, others + 1 - len(states)))]
-    requests = [[_request(one, state, lengths) for one in predictors] for state in states]
+    requests = [[_request(one, state, lengths, demo_lengths) for one in predictors] for state in states]
     overhead: Overhead = getattr(search.strategy, "overhead", lambda _: Overhead())(others)
-    own = _Request(overhead.model or requests[0][0].model, overhead.prompt_tokens, overhead.completion_tokens)
+    # An example is shown with the program's outputs and the current instructions.
+    outputs, texts = fmean(one.completion_tokens for one in requests[0]), len(str(space.base.get("instructions", "")))
+    shown = overhead.examples_shown * (sum(demo_lengths.values()) / CHARACTERS_PER_TOKEN + outputs)
+    if overhead.examples_shown:
+        shown += (texts + fmean(one.prompt_characters for one in predictors)) / CHARACTERS_PER_TOKEN
+    own = _Request(overhead.model or requests[0][0].model, overhead.prompt_tokens + shown, overhead.completion_tokens)
 
     size, test = len(space.examples), len(search.test)
     races = request.race and getattr(search.strategy, "races", True)
     first = min(size, FIRST_BATCH if space.target is None else cost_rules.FIRST_BATCH) if races else size
     # The base sees every example. So does the winner, unless it meets a target early.
     winner = size if space.target is None else max(first, min(size, cost_rules.MIN_TO_CONFIRM))
-    least = (first * (others - 1) + winner if others else 0) + overhead.program_runs
+    share = LEAST_REFLECTED if overhead.examples_shown else 1.0
+    least = (first * (others - 1) + winner if others else 0) + round(share * overhead.program_runs)
     most = (size * others + test if others else 0) + overhead.program_runs
     runs = size + test + least, size + test + most
 
@@ -104,32 +113,51 @@ def _estimate(
         notes.append("the program's model is unknown; name it with --model" if "" in unpriced else known)
     else:
         base, *rest = (sum(_usd(one, prices[one.model]) for one in sent) for sent in requests)
-        fixed = (size + test) * base + overhead.requests * _usd(own, prices.get(own.model))
+        fixed, extra = (size + test) * base, overhead.requests * _usd(own, prices.get(own.model))
         each = fmean(rest or [base])
         saved = (winner - first) * (each - min(rest, default=each))  # the winner may be the cheapest candidate
-        usd = round(fixed + least * each - saved, 6), round(fixed + most * each, 6)
+        longer = (_Request(one.model, overhead.instruction_tokens, 0) for sent in requests for one in sent)
+        growth = sum(_usd(one, prices[one.model]) for one in longer) / len(requests)
+        usd = round(fixed + share * extra + least * each - saved, 6), round(fixed + extra + most * (each + growth), 6)
     return OptimizationEstimate(
         trials=search.max_trials,
         train=len(space.demos),
         examples=size,
         test=test,
         program_runs=runs,
-        model_calls=(runs[0] * len(predictors) + overhead.requests, runs[1] * len(predictors) + overhead.requests),
+        model_calls=(
+            runs[0] * len(predictors) + round(share * overhead.requests),
+            runs[1] * len(predictors) + overhead.requests,
+        ),
         usd=usd,
         notes=notes,
     )
 
 
-def _request(predictor: Predictor, state: State, lengths: Mapping[str, float]) -> _Request:
-    """Estimate a predictor's request. lengths: the mean number of characters in each field of the data."""
+def _lengths(examples: Sequence[Mapping[str, Any]], rng: random.Random) -> dict[str, float]:
+    """Return the mean length of each field. It counts bytes, since other scripts take more tokens than Latin."""
+    sample = rng.sample(list(examples), min(SAMPLE, len(examples)))
 
-    def characters(names: Sequence[str]) -> float:
-        return sum(MARKUP_CHARACTERS + lengths.get(name, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN) for name in names)
+    def length(value: Any) -> int:
+        text = str(without_media(value, images := list[str]()))
+        return len(text.encode(errors="replace")) + len(images) * IMAGE_TOKENS * CHARACTERS_PER_TOKEN
 
-    shown = [name for name in (*predictor.inputs, *predictor.outputs) if name in lengths]
+    names = dict.fromkeys(name for one in sample for name in one)
+    return {name: fmean(length(one.get(name, "")) for one in sample) for name in names}
+
+
+def _request(
+    predictor: Predictor, state: State, lengths: Mapping[str, float], demo_lengths: Mapping[str, float]
+) -> _Request:
+    """Estimate a predictor's request from the `_lengths` of the scoring set and of the demo source."""
+
+    def characters(names: Sequence[str], known: Mapping[str, float] = lengths) -> float:
+        return sum(MARKUP_CHARACTERS + known.get(name, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN) for name in names)
+
+    shown = [name for name in (*predictor.inputs, *predictor.outputs) if name in demo_lengths]
     demos: Any = state.get("demos", ())
     prompt: float = TEMPLATE_CHARACTERS + predictor.prompt_characters + len(str(state.get("instructions", "")))
-    prompt += len(demos) * characters(shown) + characters(predictor.inputs)
+    prompt += len(demos) * characters(shown, demo_lengths) + characters(predictor.inputs)
     model = state.get(MODEL, predictor.model)
     return _Request(model, prompt / CHARACTERS_PER_TOKEN, characters(predictor.outputs) / CHARACTERS_PER_TOKEN)
 

@@ -42,6 +42,8 @@ class Overhead(NamedTuple):
     """The work of a strategy besides its trials, which its optional method `overhead(trials)` estimates for a dry run.
 
     requests: to `model`, with this many tokens each; an empty name means the program's model.
+    examples_shown: whole examples in each request, besides `prompt_tokens`.
+    instruction_tokens: what its candidates may add to each of the program's prompts.
     """
 
     program_runs: int = 0
@@ -49,6 +51,8 @@ class Overhead(NamedTuple):
     model: str = ""
     prompt_tokens: int = 0
     completion_tokens: int = 0
+    examples_shown: int = 0
+    instruction_tokens: int = 0
 
 
 class RandomSearch:

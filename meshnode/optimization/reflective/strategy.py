@@ -24,7 +24,7 @@ PATIENCE = 10
 PATIENCE_AT_ONE = 2  # if every score so far is 1, which is probably perfect
 DRAWS = 4  # further states to start from, if there are listed instructions or variables
 STEPS_PER_TRIAL = 1.2  # not every step has a promising child
-REFLECTION_TOKENS = 1500, 500  # a typical prompt and response
+TEMPLATE_TOKENS, INSTRUCTION_TOKENS = 400, 500  # a reflection's fixed text with the feedback, and a typical response
 ONLY = "instructions"  # GEPA's name for the instructions of a program with one prompt
 
 
@@ -105,7 +105,16 @@ class Gepa:
         minibatch = self._counts["minibatch"]
         width = max(1, min(self._counts["width"], len(self._space.demos) // minibatch))
         proposals = round(trials * STEPS_PER_TRIAL * width)
-        return Overhead(2 * minibatch * proposals, proposals, self.reflection_model or "", *REFLECTION_TOKENS)
+        written = min(INSTRUCTION_TOKENS, self._fields.get("max_tokens", INSTRUCTION_TOKENS))
+        return Overhead(
+            program_runs=2 * minibatch * proposals,
+            requests=proposals,
+            model=self.reflection_model or "",
+            prompt_tokens=TEMPLATE_TOKENS + written,
+            completion_tokens=written,
+            examples_shown=minibatch,
+            instruction_tokens=written,
+        )
 
     def learn(self, trials: Sequence[Trial]) -> None:
         """Record the starting points, or pass a child's scores to GEPA."""
