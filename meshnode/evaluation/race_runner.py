@@ -21,7 +21,7 @@ from meshnode.mesh import Mesh
 
 MIN_LANES, MAX_LANES = 4, 32
 ROWS_PER_SLOT = 2.5  # rows in flight or queued, so that a slot never waits for a batch to start
-AHEAD_PER_SLOT = 2.0  # rows that the race has not requested, so that one stuck example cannot run up the bill
+AHEAD_PER_SLOT = 2.5  # rows that the race has not requested, so that one stuck example cannot run up the bill
 BATCHES_AHEAD = 16  # a large mesh is filled with this many batches
 
 

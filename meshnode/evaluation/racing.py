@@ -23,6 +23,8 @@ FIRST_BATCH = 16
 MIN_BATCH = 8
 GROWTH = 0.25  # a batch adds at least this share of the examples so far
 Z = 1.645
+Z_FINALIST = 2.5  # the leader is lucky, and each batch tests against it again
+FINALISTS = 3.0  # after n of N examples, the best FINALISTS * N / n entrants are finalists
 PRIOR = 2.0  # imagined examples on which two entrants differ fully, so that early agreement proves little
 INDIFFERENCE = 0.005  # of the range of scores; it ends a race between equals
 TIE_BREAK = 1e-9  # puts a failure below a score of 0
@@ -47,18 +49,21 @@ class Step(NamedTuple):
 Rule: TypeAlias = Callable[[Mapping[Any, Entrant], int], Step]
 
 
-def drop_trailing(entrants: Mapping[Any, Entrant], size: int) -> Step:
+def drop_trailing(entrants: Mapping[Any, Entrant], size: int, finalists: float = FINALISTS) -> Step:
     """Drop the entrants whose paired deficit to the leader exceeds its margin. The rest see every example.
 
+    The margin is wider for the finalists, whose number falls as in successive halving.
     This is a heuristic after Maron and Moore (1993), not a test with a guaranteed error rate.
     """
     seen = min(len(one.scores) for one in entrants.values())
     dropped = []
     if 0 < seen < size:
         scores = {key: one.scores for key, one in entrants.items()}
-        leader = max(scores, key=lambda key: math.fsum(scores[key]))
+        leader, *others = sorted(scores, key=lambda key: -math.fsum(scores[key]))
+        last = set(others[: max(0, math.ceil(finalists * size / seen) - 1)])
         scale = max(map(max, scores.values())) - min(map(min, scores.values())) or 1.0
-        dropped = [key for key in scores if key != leader and _trails(scores[key], scores[leader], scale, size)]
+        margins = {key: Z_FINALIST if key in last else Z for key in scores if key != leader}
+        dropped = [key for key, z in margins.items() if _trails(scores[key], scores[leader], scale, size, z)]
     remaining = [key for key in entrants if key not in dropped]
     return Step(dict.fromkeys(remaining, next_batch_end(seen, size) if len(remaining) > 1 else size), dropped)
 
@@ -73,12 +78,13 @@ def next_batch_end(seen: int, size: int) -> int:
     return min(size, seen + max(MIN_BATCH, int(GROWTH * seen)) if seen else FIRST_BATCH)
 
 
-def _trails(own: Sequence[float], leader: Sequence[float], scale: float, size: int) -> bool:
+def _trails(own: Sequence[float], leader: Sequence[float], scale: float, size: int, z: float) -> bool:
     count = len(own)
     deficits = [(theirs - mine) / scale for mine, theirs in zip(own, leader, strict=True)]
     mean = math.fsum(deficits) / count
     variance = math.fsum((one - mean) ** 2 for one in deficits) / count
-    return mean + INDIFFERENCE > Z * math.sqrt((variance + PRIOR / count) / count * (1 - count / size))
+    margin = z if variance else Z  # entrants that have never differed are probably copies
+    return mean + INDIFFERENCE > margin * math.sqrt((variance + PRIOR / count) / count * (1 - count / size))
 
 
 def failure_score(scores: Iterable[float]) -> float:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, stdev
 from typing import Any
 
-from meshnode.evaluation.racing import TIE_BREAK, Entrant, Step, drop_trailing, next_batch_end
+from meshnode.evaluation.racing import FINALISTS, TIE_BREAK, Entrant, Step, drop_trailing, next_batch_end
 from meshnode.optimization.search_space import Trial
 from meshnode.programs.state_validation import MODEL
 
@@ -19,7 +19,9 @@ Z_HELD_OUT = 1.28  # one-sided 90 %
 DISTINCT_COST = 2.0  # on one model, only a candidate this much dearer than a rejected one is tested
 
 
-def cheapest_on_target(entrants: Mapping[Any, Entrant], size: int, *, target: float) -> Step:
+def cheapest_on_target(
+    entrants: Mapping[Any, Entrant], size: int, *, target: float, finalists: float = FINALISTS
+) -> Step:
     """Advance the cheapest entrant that may reach a mean score of `target`, until it is confirmed or ruled out.
 
     If all are ruled out, race them for the best score. The margins are a heuristic, like those of `drop_trailing`.
@@ -38,7 +40,7 @@ def cheapest_on_target(entrants: Mapping[Any, Entrant], size: int, *, target: fl
             return Step({}, [other for other in entrants if other != key])
         if excess >= -Z_RULE_OUT * error:
             return Step({key: next_batch_end(count, size)})
-    return _best_score(entrants, size)
+    return _best_score(entrants, size, finalists)
 
 
 def is_confirmed(scores: Sequence[float], target: float) -> bool:
@@ -62,25 +64,25 @@ def next_on_target(trials: Iterable[Trial], rejected: Sequence[Trial], target: f
     return min(unlike, key=lambda one: (one.usd_per_1000 or 0.0, one.number), default=None)
 
 
-def drop_dominated(entrants: Mapping[Any, Entrant], size: int) -> Step:
+def drop_dominated(entrants: Mapping[Any, Entrant], size: int, finalists: float = FINALISTS) -> Step:
     """Drop only the entrants that trail one that costs no more, so that the best at each cost sees every example."""
     costs = {key: _cost(one) for key, one in entrants.items()}
 
     def is_dominated(key: Any) -> bool:
         rivals = {other: one for other, one in entrants.items() if costs[other] <= SIMILAR_COST * costs[key]}
-        return key in drop_trailing(rivals, size).dropped
+        return key in drop_trailing(rivals, size, finalists).dropped
 
     dropped = [key for key in entrants if is_dominated(key)]
     end = next_batch_end(min(len(one.scores) for one in entrants.values()), size)
     return Step({key: end for key in entrants if key not in dropped}, dropped)
 
 
-def _best_score(entrants: Mapping[Any, Entrant], size: int) -> Step:
+def _best_score(entrants: Mapping[Any, Entrant], size: int, finalists: float) -> Step:
     """Apply `drop_trailing` to entrants that have seen different numbers of examples. The trailing ones only wait."""
     remaining, seen = dict(entrants), min(len(one.scores) for one in entrants.values())
     while True:
         step = drop_trailing(
-            {key: Entrant(one.scores[:seen], one.costs[:seen]) for key, one in remaining.items()}, size
+            {key: Entrant(one.scores[:seen], one.costs[:seen]) for key, one in remaining.items()}, size, finalists
         )
         remaining = {key: remaining[key] for key in step.wanted}
         if any(end > len(remaining[key].scores) for key, end in step.wanted.items()):

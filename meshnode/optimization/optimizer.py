@@ -25,7 +25,7 @@ from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
-from meshnode.evaluation.racing import Race, Rule, drop_trailing, failure_score, score_all, shuffled
+from meshnode.evaluation.racing import FINALISTS, Race, Rule, drop_trailing, failure_score, score_all, shuffled
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
@@ -263,7 +263,9 @@ class Optimizer:
             self._runner.slots,
             parallel=self._request.parallel,
             # What runs ahead depends on timing, so a job could not replay it.
-            runs_ahead=self._request.rate is None and self._request.in_process is None and self._rule is drop_trailing,
+            runs_ahead=self._request.rate is None
+            and self._request.in_process is None
+            and getattr(self._rule, "func", self._rule) is drop_trailing,
             can_afford=can_afford,
             marks_failures=self._space.version > 2,
         )
@@ -534,9 +536,10 @@ class Optimizer:
 
 
 def _default_rule(space: Space) -> Rule:
+    finalists = FINALISTS if space.version > 2 else 0.0
     if space.target is not None:
-        return partial(cheapest_on_target, target=space.target / 100)
-    return drop_dominated if space.compares_cost else drop_trailing
+        return partial(cheapest_on_target, target=space.target / 100, finalists=finalists)
+    return partial(drop_dominated if space.compares_cost else drop_trailing, finalists=finalists)
 
 
 def _prompt_prefix(candidate: Candidate) -> list[bytes]:
