@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 #: Modules of this package. Each accepts --quick and --data, and skips the parts whose files are missing.
-PARTS: list[str] = ["racing", "few_shot", "target", "instructions"]
+PARTS: list[str] = ["racing", "few_shot", "target", "instructions", "gepa_budgets"]
 
 
 def main() -> int:

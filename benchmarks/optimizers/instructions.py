@@ -18,7 +18,7 @@ import gepa
 from gepa.strategies.proposal_sampling import IndependentSampling
 
 from benchmarks.optimizers.simulated_task import FIRST_INSTRUCTION, Task, tickets, topics_in
-from benchmarks.optimizers.virtual_clock import Clock
+from benchmarks.optimizers.virtual_clock import SLOTS, Clock
 from meshnode.evaluation.results import Row
 from meshnode.optimization.demo_groups import group_demos
 from meshnode.optimization.reflective import MINIBATCH, WIDTH
@@ -73,12 +73,12 @@ class LibraryAdapter:
         pass
 
 
-def library(options, *, is_concurrent=False):
+def library(options, *, is_concurrent=False, budget=BUDGET, slots=SLOTS):
     def run(task, train, validation, seed):
-        clock = Clock()
+        clock = Clock(slots)
         adapter = LibraryAdapter(task, clock, is_concurrent=is_concurrent)
         hooks = {"adapter": adapter, "callbacks": [adapter], "logger": adapter, **options}
-        gepa.optimize({"text": FIRST_INSTRUCTION}, train, validation, max_metric_calls=BUDGET, seed=seed, **hooks)
+        gepa.optimize({"text": FIRST_INSTRUCTION}, train, validation, max_metric_calls=budget, seed=seed, **hooks)
         return clock
 
     return run
@@ -160,7 +160,10 @@ OPTIMISERS = {
     "stock GEPA, 8 proposals a step": (library({"sampling_strategy": IndependentSampling(8)}), 1),
     "mesh.GEPA": (
         library(
-            {"sampling_strategy": WideSampling(WIDTH, MINIBATCH, lambda: BUDGET), "selection_strategy": BestNewChild()},
+            {
+                "sampling_strategy": WideSampling(WIDTH, MINIBATCH, lambda: BUDGET, adapts=True),
+                "selection_strategy": BestNewChild(),
+            },
             is_concurrent=True,
         ),
         1,

@@ -3,8 +3,8 @@
     python -m benchmarks.optimizers.racing [--quick] [--data DIRECTORY]
 
 DIRECTORY may hold any *.jsonl files of github.com/all-the-noises/eval-arena (`model`, `example_id`, `pass1`), and
-data/leaderboards.json of github.com/SWE-bench/swe-bench.github.io. Each model is a candidate. A simulated matrix of
-similar candidates, which is the hard case, is always included.
+data/leaderboards.json of github.com/SWE-bench/swe-bench.github.io. Each model is a candidate. Two simulated matrices of
+similar candidates, which is the hard case, are always included. Successive halving gets at least the race's calls.
 
 calls    the share of exhaustive search's, including the winner's remaining examples
 loss     the best candidate's score on the whole matrix, minus the chosen one's
@@ -15,8 +15,10 @@ import argparse
 import json
 import math
 import random
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 
@@ -56,12 +58,12 @@ def recorded(directory: Path) -> Iterator[tuple[str, Matrix]]:
         yield "SWE-bench", matrix
 
 
-def successive_halving(entrants, size: int) -> Step:
-    """Start with a sixteenth of the examples, then keep the better half and double the examples."""
+def successive_halving(entrants, size: int, first: int) -> Step:
+    """Start with `first` examples, then keep the better half and double the examples."""
     seen = min(len(one.scores) for one in entrants.values())
     ranked = sorted(entrants, key=lambda key: -sum(entrants[key].scores))
     kept = math.ceil(len(ranked) / 2) if 0 < seen < size else len(ranked)
-    return Step(dict.fromkeys(ranked[:kept], 2 * seen or math.ceil(size / 16)), ranked[kept:])
+    return Step(dict.fromkeys(ranked[:kept], 2 * seen or first), ranked[kept:])
 
 
 def replay(matrix: Matrix, order: list[int], rule: Rule) -> tuple[int, int]:
@@ -76,8 +78,13 @@ def replay(matrix: Matrix, order: list[int], rule: Rule) -> tuple[int, int]:
 
 def print_races(name: str, matrix: Matrix, seeds: range) -> None:
     truth, size, cells = [100 * fmean(row) for row in matrix], len(matrix[0]), []
-    for rule in (drop_trailing, successive_halving):
-        runs = [replay(matrix, shuffled(size, seed), rule) for seed in seeds]
+    raced = [replay(matrix, shuffled(size, seed), drop_trailing) for seed in seeds]
+    halvings = [partial(successive_halving, first=first) for first in range(1, size + 1)]
+    # The calls of halving do not depend on the scores.
+    at = bisect_left(
+        halvings, fmean(calls for _, calls in raced), key=lambda one: replay(matrix, list(range(size)), one)[1]
+    )
+    for runs in (raced, [replay(matrix, shuffled(size, seed), halvings[at]) for seed in seeds]):
         share = fmean(calls for _, calls in runs) / (len(matrix) * size)
         cells.append(f"{share:7.1%} {fmean(max(truth) - truth[winner] for winner, _ in runs):5.2f}")
     print(f"{name:18} {len(matrix):3} x {size:<4} {'   '.join(cells)}")
@@ -108,7 +115,11 @@ def main() -> None:
     parser.add_argument("--data", type=Path, metavar="DIRECTORY")
     options = parser.parse_args()
     seeds = range(FIRST_SEED, FIRST_SEED + (10 if options.quick else 100))
-    matrices = {**dict(recorded(options.data) if options.data else ()), "simulated": simulated()}
+    matrices = {
+        **dict(recorded(options.data) if options.data else ()),
+        "simulated": simulated(),
+        "simulated, large": simulated(100, 872),
+    }
     print(f"{len(seeds)} seeds; exhaustive search makes 100 % of the calls and loses nothing")
     print(f"{'':29} {'race':>13}   {'halving':>13}\n{'matrix':29} {'   '.join(['  calls  loss'] * 2)}")
     for name, matrix in matrices.items():

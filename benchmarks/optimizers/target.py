@@ -5,16 +5,20 @@
 DIRECTORY holds leaderboards.json: `data/leaderboards.json` of SWE-bench/swe-bench.github.io at f1176b6 (CC BY-NC 4.0).
 Each replay shuffles the 500 examples. A model meets a target if its score on all 500 does. The alternatives are to run
 everything, and to run the models in full from the cheapest up, with their costs known in advance.
+
+A second table checks the verdict against true scores. Its searches have 20 simulated candidates, and see only a sample.
 """
 
 import argparse
 import json
+import random
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 
 from meshnode.evaluation.racing import Race, shuffled
-from meshnode.optimization.cost_rules import cheapest_on_target
+from meshnode.optimization.cost_rules import cheapest_on_target, is_confirmed, next_on_target
+from meshnode.optimization.search_space import Candidate, Trial
 
 TARGETS = (30, 40, 50, 55, 60, 62, 65, 67, 70, 72, 74, 80)
 FIRST_SEED = 1000  # the rule's constants were chosen on lower seeds
@@ -42,11 +46,51 @@ def replay(models, target, seed):
     return race.leader, spent
 
 
+def verdicts(cheap, size, seed, target=85, dear=97):
+    """Return the true score of the candidate that meets the target before the test, and after it; None if none does."""
+    rng, truth = random.Random(seed), {"cheap": cheap, "dear": dear}
+    models = ["dear" if number % 2 else "cheap" for number in range(20)]
+    costs = [(17 if model == "dear" else 1) * rng.uniform(1, 3) for model in models]  # demos add to the prompt
+
+    def scores(number, count):
+        return [float(100 * rng.random() < truth[models[number]]) for _ in range(count)]
+
+    race = Race(range(len(models)), size, partial(cheapest_on_target, target=target / 100))
+    while wanted := race.wanted():
+        for number, positions in wanted.items():
+            race.add(number, scores(number, len(positions)), [costs[number]] * len(positions))
+    trials = []
+    for number, model in enumerate(models):
+        seen = race.entrant(number).scores
+        fields = {"score": 100 * fmean(seen), "examples": len(seen), "cost_usd": costs[number] * len(seen)}
+        trials.append(
+            Trial(number=number, candidate=Candidate({"mesh_model": model}), scores=dict(enumerate(seen)), **fields)
+        )
+    first = chosen = trials[race.leader] if trials[race.leader].score >= target else None
+    rejected = []
+    while chosen is not None and not is_confirmed(scores(chosen.number, size // 2), target / 100):
+        rejected.append(chosen)
+        chosen = next_on_target(trials, rejected, target)
+    return [one and truth[models[one.number]] for one in (first, chosen)]
+
+
+def print_verdicts(replays):
+    print(f"target 85; the dear model scores 97; {replays} searches each")
+    print("cheap model  scored  tested  falsely met: before the test   after  chose the cheap model  not confirmed")
+    for cheap in (79, 83, 90, 95):
+        for size in (50, 200):
+            before, after = zip(*(verdicts(cheap, size, FIRST_SEED + seed) for seed in range(replays)), strict=True)
+            wrong = [fmean(one is not None and one < 85 for one in found) for found in (before, after)]
+            shares = f"{after.count(cheap) / replays:22.1%} {after.count(None) / replays:14.1%}"
+            print(f"{cheap:11} {size:7} {size // 2:7} {wrong[0]:29.1%} {wrong[1]:7.1%} {shares}")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="use few seeds")
     parser.add_argument("--data", metavar="DIRECTORY", type=Path)
     options = parser.parse_args()
+    print_verdicts(20 if options.quick else 200)
     if options.data is None or (path := next(options.data.rglob("leaderboards.json"), None)) is None:
         print("skipped: --data has no leaderboards.json")
         return
