@@ -68,7 +68,7 @@ class MeshGEPA(dspy.GEPA):
             "sampling_strategy": WideSampling(width, minibatch, lambda: wide.max_metric_calls, adapts=not self._width),
             "selection_strategy": BestNewChild(),
             **self.gepa_kwargs,
-            "callbacks": [*(self.gepa_kwargs.get("callbacks") or ()), proposer],
+            "callbacks": [*(self.gepa_kwargs.get("callbacks") or ()), proposer, _FailureScoreCheck(self.failure_score)],
         }
         try:
             best = dspy.GEPA.compile(wide, student, **options)
@@ -93,6 +93,23 @@ def propose_whole(propose: Callable[..., Texts], candidate: Texts, records: Reco
         log.warning(f"a reflection is discarded: {CUT_OFF}")
         return {}
     return {name: text for name, text in texts.items() if text}
+
+
+class _FailureScoreCheck:
+    """A GEPA callback that warns, once, if a crash would outrank a real score."""
+
+    def __init__(self, failure_score: float) -> None:
+        self._failure_score = failure_score
+        self._has_warned = False
+
+    def on_valset_evaluated(self, event: Mapping[str, Any]) -> None:
+        lowest = min(event["scores_by_val_id"].values(), default=self._failure_score)
+        if lowest < self._failure_score and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                f"the metric gave {lowest:g}, but a crash scores {self._failure_score:g} and would win; pass a "
+                "failure_score below every real score"
+            )
 
 
 class _ConcurrentProposer:

@@ -5,6 +5,7 @@ from collections import Counter
 
 import dspy
 import pytest
+from structlog.testing import capture_logs
 
 from meshnode.errors import InvalidInput
 from tests.meshnode.integrations.dspy.conftest import a_model, examples
@@ -104,6 +105,16 @@ def test_with_one_proposal_it_sends_the_prompts_of_dspy(mesh, model):
     stock = run(dspy.GEPA)
     assert stock[1]
     assert run(mesh.GEPA, width=1) == stock
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [({"max_metric_calls": 10}, "no reflection"), ({"max_metric_calls": 11, "failure_score": 1}, "would win")],
+)
+def test_it_warns_of_settings_that_cannot_work(mesh, options, warning):
+    with capture_logs() as logged:
+        compiled(mesh, lambda candidate, reflective_dataset, components_to_update: {"self": "Go on"}, **options)
+    assert sum(warning in one["event"] for one in logged) == 1
 
 
 def test_an_invalid_width_is_rejected(mesh):
