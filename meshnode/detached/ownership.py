@@ -63,6 +63,10 @@ Execute: TypeAlias = Callable[[RunRecord, CopyWriter, LiveProgress], Coroutine[A
 Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
 
 
+class RunPaused(MeshError):
+    """Raised by an executor to pause its run until a user resumes it."""
+
+
 @dataclass
 class _Owned:
     epoch: int
@@ -278,6 +282,8 @@ class RunOwnership:
                 return "queued", ""
             engine.result()
             await writer.sync()
+        except RunPaused as error:
+            return "paused", str(error)
         except BudgetUsedUp as error:
             owned.refusals = await self._shared_budgets_used_up(record)
             return "paused", f"{error}{RESUMES if owned.refusals else ''}"
@@ -293,7 +299,7 @@ class RunOwnership:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        return "done", ""
+        return "done", (owned.progress.details or {}).get("caveats", "")
 
     async def _shared_budgets_used_up(self, record: RunRecord) -> Sequence[BudgetRefusal]:
         """Return the budgets whose renewal resumes a run. Only a user can raise the run's own."""

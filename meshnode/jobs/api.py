@@ -81,6 +81,13 @@ class JobHandle(RunHandle):
         """Return whether more output or files may come: the job is active, or has not finished stopping."""
         return self.status in ACTIVE or await self._is_stopping()
 
+    async def _not_done_error(self, record: RunRecord) -> MeshError:
+        if record.status == "paused" and record.reason and (await self.stored.state()).progress.needs_user:
+            return MeshError(
+                f"run {self.id} is paused: {record.reason}; continue with `meshnode runs resume {self.id}`"
+            )
+        return await super()._not_done_error(record)
+
     async def _control(self, action: Action, budget: float | None = None) -> None:
         is_restart = budget is not None and self.status == "running" and (await self.stored.state()).is_running
         if is_restart and (await self.stored.spec()).restart == "never":

@@ -50,3 +50,51 @@ class ReplayReport(msgspec.Struct):
     failed: int = 0
     masked: int = 0
     difference: str = ""
+
+
+@dataclass
+class RequestCounts:
+    """The outcomes of one attempt's model requests. Token counts and other free requests are no successes.
+
+    succeeded, usd: new responses and their cost. failed: errors that the script got. broken: streams that restarted it.
+    """
+
+    replayed: int = 0
+    succeeded: int = 0
+    usd: float = 0.0
+    failed: int = 0
+    broken: int = 0
+    first_error: str = ""
+
+
+class JobTotals(msgspec.Struct):
+    """The sums over all of a job's attempts.
+
+    succeeded, failed: model requests, without those that a restart replayed. held_s: how long requests waited out
+    outages. paid_again_usd: an estimate of what new responses cost while recorded ones were left unused.
+    """
+
+    restarts: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    held_s: float = 0.0
+    paid_again_usd: float = 0.0
+
+
+class AttemptProgress(msgspec.Struct):
+    """How far an attempt's command got, and the most that any earlier one achieved.
+
+    counts: it was interrupted, or may have been, in a way that counts as a stall unless it got further. cause: of that
+    interruption, if known. stalls: the number in a row before this attempt. needs_user: the job has paused, and not
+    at a budget.
+    """
+
+    requests: int = 0
+    seconds: float = 0.0
+    has_paid: bool = False
+    counts: bool = False
+    cause: str = ""
+    most_requests: int = 0
+    most_seconds: float = 0.0
+    stalls: int = 0
+    needs_user: bool = False

@@ -37,6 +37,7 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.verdict import JobVerdict, caveats
 from meshnode.jobs.workspace import STARTUP, Workspace
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
@@ -81,6 +82,7 @@ class Execution:
     _spec: JobSpec
     _state: JobState
     _log: JobLog
+    _verdict: JobVerdict
     _evaluations: EvaluationFile
 
     def __init__(self, site: Site, run_id: str, writer: CopyWriter, live: LiveProgress) -> None:
@@ -138,14 +140,18 @@ class Execution:
         )
         stored = await self._writer.store.call(lambda store: store.load_checkpoint(self._run_id))
         self._evaluations = EvaluationFile(stored)
-        if before.is_running and self._spec.restart == "never":
+        self._verdict = JobVerdict(before)
+        if self._verdict.is_stalled or (before.is_running and self._spec.restart == "never"):
             self._state = before
         elif before.attempts:
             self._log.add_note(f"attempt {self._state.attempts} starts on {self._site.name}")
+        if self._state is not before:
+            self._verdict.begin(self._state)
         await self._store(await self._run_record("running"))
 
     async def _work(self) -> None:
         spec, site = self._spec, self._site
+        self._verdict.check_restart(self._state)
         if self._state.is_running:
             raise AppError(
                 f"its attempt on {self._state.host} was interrupted, and --restart never forbids another; "
@@ -181,8 +187,10 @@ class Execution:
             )
             self._log.hide(secrets_of(gateway.environment))
             self._activity, self._state.is_running = "", True
-            await self._store()  # before the first side effect
-            ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+            with self._verdict.watching(self._state, gateway):
+                await self._store()  # before the first side effect
+                ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+        ending = await self._verdict.judge(site.mesh, self._run_id, self._state, ending)
         if not gateway.report.recorded + gateway.report.requested + gateway.report.failed:
             await self._warn_of_unseen_requests(is_success=not ending.reason)
         self._state.exit_code = ending.code
@@ -303,6 +311,7 @@ class Execution:
 
     def _update_progress(self) -> None:
         now, state, gateway = time.monotonic(), self._state, self._gateway
+        self._verdict.update(state, now - self._counted_at)
         state.seconds, self._counted_at = state.seconds + now - self._counted_at, now
         if gateway is not None:
             if gateway.report.has_diverged and not state.replay.has_diverged:
@@ -313,6 +322,8 @@ class Execution:
         self._live.details = {
             "waiting": self._activity or (gateway and gateway.waiting),
             "attempt": state.attempts,
+            "totals": msgspec.to_builtins(state.totals),
+            "caveats": caveats(state.totals),
             "replay": msgspec.to_builtins(state.replay),
         }
 

@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from meshnode.evaluation.request_rows import KIND as JOB
-from meshnode.jobs.attempt import ReplayReport
+from meshnode.jobs.attempt import AttemptProgress, JobTotals, ReplayReport
 from meshnode.storage.copies import Part
 
 KIND = JOB
@@ -62,6 +62,8 @@ class JobState(msgspec.Struct, kw_only=True):
     seconds: float = 0.0
     log_bytes: int = 0
     replay: ReplayReport = msgspec.field(default_factory=ReplayReport)
+    totals: JobTotals = msgspec.field(default_factory=JobTotals)
+    progress: AttemptProgress = msgspec.field(default_factory=AttemptProgress)
 
 
 def json_part(number: int, value: object) -> Part:

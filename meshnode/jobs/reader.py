@@ -12,7 +12,7 @@ from meshnode.detached.chunks import Read, read_chunks, read_part, required_part
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput
 from meshnode.jobs import parts
-from meshnode.jobs.attempt import ReplayReport
+from meshnode.jobs.attempt import JobTotals, ReplayReport
 from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
 from meshnode.jobs.parts import JobSpec, JobState
 from meshnode.shipping.bundle import File
@@ -35,7 +35,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a job's latest attempt.
 
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
-    warning: a reason to doubt its budget, if there is one.
+    warning: a reason to doubt its budget, if there is one. totals: of all attempts.
     """
 
     run: str
@@ -47,6 +47,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     replay: ReplayReport
     files: list[ResultFile]
     warning: str = ""
+    totals: JobTotals = msgspec.field(default_factory=JobTotals)
 
 
 class LogText(msgspec.Struct, frozen=True):
@@ -101,6 +102,7 @@ class JobReader:
             attempts=state.attempts,
             seconds=state.seconds,
             replay=state.replay,
+            totals=state.totals,
             files=[ResultFile(one.path, one.size, one.digest.hex(), one.executable) for one in await self._files()],
         )
 

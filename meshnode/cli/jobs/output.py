@@ -125,7 +125,7 @@ def finish_job(
         _print_result(result, saved)
     if result.get("warning"):
         print_status(f"warning: {result['warning']}")
-    if failed := result["replay"].get("failed"):
+    if failed := result.get("totals", {}).get("failed") or result["replay"].get("failed"):
         print_status(
             f"warning: {failed:,} of the job's model requests failed; `meshnode logs {result['run']}` may say why"
         )
@@ -139,7 +139,7 @@ def finish_job(
 
 
 def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -> None:
-    replay = result["replay"]
+    replay, totals = result["replay"], result.get("totals", {})  # a node of an earlier release sends no totals
     pairs = {
         "run": result["run"],
         "status": result["status"],
@@ -152,7 +152,12 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         "masked": f"{masked:,} of the replayed requests had another time, id or folder; --exact-replay forbids that"
         if (masked := replay.get("masked"))
         else None,
+        "requests": f"{totals['succeeded']:,} succeeded and {totals['failed']:,} failed in all"
+        if totals.get("failed") or totals.get("restarts")
+        else None,
+        "held": f"{held_s:,.0f} s, waiting out outages" if (held_s := totals.get("held_s", 0)) >= 1 else None,
         "spent": None if result["spent_usd"] is None else dollars(result["spent_usd"]),
+        "paid again": f"up to {dollars(again)}" if (again := totals.get("paid_again_usd")) else None,
     }
     print_pairs({name: value for name, value in pairs.items() if value is not None})
     if result["files"]:

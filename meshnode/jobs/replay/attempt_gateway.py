@@ -11,9 +11,10 @@ from typing import NoReturn
 import structlog
 from msgspec.structs import replace
 
+from consensus.machines.ledger import NANO
 from meshnode.core.config.vendors import vendor_of
 from meshnode.errors import Closed, MeshError, StorageError, Unreachable
-from meshnode.jobs.attempt import Attempt, ReplayReport
+from meshnode.jobs.attempt import Attempt, ReplayReport, RequestCounts
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.journal import Journal
@@ -25,7 +26,7 @@ from meshnode.jobs.replay.sender import Sender
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.refused_runs import budget_error_on_hosts
-from meshnode.models.request_types import Answer, Call, Origin, with_changes
+from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
 from meshnode.models.service import Models
 
 log = structlog.get_logger("meshnode.jobs")
@@ -73,9 +74,10 @@ class AttemptGateway:
         self._interruption = Interruption()
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
         self._sender = Sender(models, variables, self._interruption)
-        listener = Listener(self._respond, models, variables, self._sender.offered)
+        listener = Listener(self._respond, models, variables, self._sender.offered, self._count_failure)
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.report = ReplayReport(recorded=len(journal))
+        self.counts, self.hide = RequestCounts(), self._codec.hide
         self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, claim_s=CLAIM_S)
 
     @property
@@ -130,6 +132,7 @@ class AttemptGateway:
             await _hold()
         if recorded is not None:
             self._sender.note_success(call)
+            self.counts.replayed += call.form not in UNMETERED
             return recorded
         try:
             self._writer.check()
@@ -188,16 +191,17 @@ class AttemptGateway:
             self._interruption.report(StorageError(f"cannot record a response: {problem}"))
             return
         if error is None:
-            self._count_new_response(call)
+            self._count_new_response(call, response)
             if flight.clients:
                 self._matcher.remember(key, index)
             else:
                 self._journal.release(key.digest, index)
         elif flight.has_begun and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
+            self.counts.broken += 1
             self._interruption.report(Unreachable(f"a streamed response broke off: {error}"))
             return
         else:
-            self.report.failed += 1
+            self._count_failure(error)
         flight.finish(outcome)
 
     async def _upstreams_of(self, model: str) -> set[str]:
@@ -206,7 +210,15 @@ class AttemptGateway:
         vendor = vendor_of(model)
         return {model.removeprefix(f"{vendor.name}/") if vendor else model}
 
-    def _count_new_response(self, call: Call) -> None:
+    def _count_failure(self, error: MeshError) -> None:
+        self.report.failed += 1
+        self.counts.failed += 1
+        self.counts.first_error = self.counts.first_error or self.hide(str(error))
+
+    def _count_new_response(self, call: Call, response: Answer | None) -> None:
+        self.counts.succeeded += call.form not in UNMETERED
+        if response is not None and response.usage is not None:
+            self.counts.usd += (response.usage.money or 0) / NANO
         self._sender.note_success(call)
         self.report.requested += 1
         self._matcher.new_in_a_row += 1

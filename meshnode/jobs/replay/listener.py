@@ -53,6 +53,7 @@ class _JobApp(ModelGateway):
         super().__init__(listener, GatewayKeys(key))
         self._redirects = Redirects(models, address, key)
         self._model_catalog = models.catalog
+        self._on_unroutable = listener.on_unroutable
 
     def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
         route = _client.get().route
@@ -87,7 +88,11 @@ class _JobApp(ModelGateway):
             await writer.pass_on(await ollama_routes.describe(path, body, self._redirects, self._model_catalog), None)
             return
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in client.headers.items()}
-        call = self._redirects.call_for(target, headers, body)
+        try:
+            call = self._redirects.call_for(target, headers, body)
+        except Unreachable as error:
+            self._on_unroutable(error)
+            raise
         if not isinstance(call, NamedCall) and call.form != "ollama":
             writer.form = call.form
             await writer.relay(await self._models.ask(call), call, connection)
@@ -105,6 +110,7 @@ class Listener:
     """The ASGI app in front of the ordinary gateway, and the `Models` behind it.
 
     environment: the base URLs and API keys that direct model clients here. They replace variables of the same name.
+    on_unroutable: gets the error of a request that has no server, and so never reaches `respond`.
     """
 
     def __init__(
@@ -113,7 +119,9 @@ class Listener:
         models: Models,
         variables: JobVariables,
         offered: Collection[str],
+        on_unroutable: Callable[[MeshError], None] = lambda _: None,
     ) -> None:
+        self.on_unroutable = on_unroutable
         self._respond = respond
         self._models = models
         key, listener = new_key(), listen("127.0.0.1", 0)

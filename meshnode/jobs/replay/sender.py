@@ -65,10 +65,12 @@ class Sender:
         self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
         self.offered = {offer.model for _, offer in models.offers() if offer.answered or not offer.failed}
         self._known_models = set(self.offered)
+        self._working_models = {offer.model for _, offer in models.offers() if offer.answered}
 
     def note_success(self, call: Call) -> None:
         """Remember that a request has been answered, now or in an earlier attempt."""
         self._known_models.add(_endpoint_of(call))
+        self._working_models.add(_endpoint_of(call))
         if call.form not in UNMETERED:
             self._probes[_endpoint_of(call)] = call
 
@@ -98,7 +100,7 @@ class Sender:
             wait_s = max(pause_s, error.retry_after_s if isinstance(call, NamedCall) else 0.0)  # nothing else retries
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._interruption.is_stopping.wait(), wait_s)
-            is_server_well = remedy is Remedy.PROBE and await self._probe(_endpoint_of(call), pause_s)
+            is_server_well = remedy is Remedy.PROBE and await self._probe(self._probe_for(call, outcome), pause_s)
         return None
 
     def _judge(self, call: Call, outcome: Answer | MeshError) -> tuple[Answer | MeshError, MeshError, Remedy]:
@@ -107,6 +109,7 @@ class Sender:
         is_known, is_own = self._is_known(_endpoint_of(call), outcome), is_named or self.is_own(call.model)
         error, remedy = diagnose(outcome, is_known_model=is_known, is_own_key=is_own)
         is_rejected = isinstance(outcome, Answer) and outcome.status in (401, 403)
+        is_rejected &= verdict_of(outcome) is Verdict.KEY_REJECTED
         if (
             isinstance(error, BudgetUsedUp)
             and error.run_id == call.origin.inner_run != ""
@@ -125,7 +128,25 @@ class Sender:
                 outcome = Refused("unauthorized", f"{call.origin_url} needs an API key: {advice}")
         elif is_own and is_rejected:
             outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
+        elif remedy is Remedy.WAIT and isinstance(outcome, Answer) and call.model not in self._working_models:
+            remedy = self._remedy_for_untried_model(call, outcome)
         return outcome, error, remedy
+
+    def _remedy_for_untried_model(self, call: Call, failure: Answer) -> Remedy:
+        """Tell a vendor's refusal of a model that has never answered from an outage of the account."""
+        verdict = verdict_of(failure)
+        if verdict is Verdict.MISSING or (verdict is Verdict.KEY_REJECTED and failure.status == 403):
+            return Remedy.DELIVER
+        return Remedy.WAIT if self._probe_for(call, failure) is None else Remedy.PROBE
+
+    def _probe_for(self, call: Call, failure: Answer | MeshError) -> Call | None:
+        """Return the latest successful request to a model, or for a refused one, to another model of its vendor."""
+        if (own := self._probes.get(_endpoint_of(call))) is not None or isinstance(call, NamedCall):
+            return own
+        if verdict_of(failure).blame != "account" or (vendor := vendor_of(call.model)) is None:
+            return None
+        others = (one for one in self._probes.values() if not isinstance(one, NamedCall))
+        return next((one for one in others if vendor_of(one.model) == vendor), None)
 
     async def _send(self, call: Call, flight: Flight) -> Answer | MeshError:
         try:
@@ -156,13 +177,9 @@ class Sender:
         """Return the remaining backoff for a model in seconds, by reason."""
         return self._own_models.dispatcher.waits.reasons(model) if self.is_own(model) else self._models.waits(model)
 
-    async def _probe(self, model: str, pause_s: float) -> bool:
+    async def _probe(self, call: Call | None, pause_s: float) -> bool:
         """Return whether a request that succeeded before still does. Short outages end without paying for this."""
-        if (
-            pause_s <= FIRST_PAUSE_S
-            or self._interruption.is_stopping.is_set()
-            or (call := self._probes.get(model)) is None
-        ):
+        if pause_s <= FIRST_PAUSE_S or self._interruption.is_stopping.is_set() or call is None:
             return False
         outcome = await self._send(with_changes(call, reuse=False), Flight())
         if isinstance(call, NamedCall) and isinstance(outcome, Answer) and outcome.status in (401, 403):

@@ -107,6 +107,7 @@ _MISSING_WORDS = re.compile(
     r"|^(the )?model \S+ (does not exist|not found)|location is not supported",
     re.I,
 )
+_MODEL_REFUSED = re.compile(r"access to (the |this )?model|model_permission|model_terms", re.I)
 _TOO_LONG = re.compile(
     r"context[ _](length|size|window)|(prompt|input) is too long|^request too large|maximum number of tokens", re.I
 )
@@ -179,6 +180,8 @@ def _classify(status: int, headers: Mapping[str, str], error: Mapping[str, Any])
         return Verdict.UNSUPPORTED if message.lower().startswith("request too large") else Verdict.BUSY
     if status == 403 and _MODERATION.search(f"{codes} {message}"):
         return Verdict.UNSUPPORTED
+    if status == 403 and (_MISSING_CODES.search(codes) or _MODEL_REFUSED.search(f"{codes} {message}")):
+        return Verdict.MISSING  # the key works for the account's other models
     if category is Category.ACCESS or _KEY_CODES.search(codes) or _KEY_WORDS.search(own_words):
         return Verdict.KEY_REJECTED
     if _MISSING_CODES.search(codes) or _MISSING_WORDS.search(own_words) or _MISSING_WORDS.match(message):
