@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 import structlog
 
@@ -47,6 +48,13 @@ _actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 def current_actor() -> Actor:
     """Return the actor of the current HTTP request, or else this process's Unix user."""
     return _actor.get() or Actor(f"unix:{unix_user()}")
+
+
+def current_user() -> str:
+    """Return the current actor's user name, which may be only claimed. Empty if it is unknown."""
+    actor = current_actor()
+    kind, _, name = actor.name.partition(":")
+    return name if kind in ("unix", "user") else unquote(actor.claimed_user)
 
 
 @contextlib.contextmanager

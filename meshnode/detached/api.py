@@ -9,8 +9,10 @@ from functools import partial
 from typing import Any, Unpack
 
 import msgspec
+import structlog
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
+from meshnode.core.audit import current_actor, current_user
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
@@ -41,8 +43,10 @@ from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult, best_state
 from meshnode.optimization.search_space import Trial
 from meshnode.storage.copies import Delta, Section
-from meshnode.storage.runs import LAST, Finished
+from meshnode.storage.runs import LAST, Finished, user_in
 from meshnode.storage.trial_rows import TrialRows, best_trial
+
+log = structlog.get_logger("meshnode.detached")
 
 WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0
@@ -89,10 +93,16 @@ class DetachedRuns:
             return await self.submitted(await submit(program, examples, options), kind)
 
     async def get(self, run: str) -> RunHandle:
-        """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader."""
-        records = await self._records()
-        for record in records:
+        """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader.
+
+        "last" is the caller's own newest run, or else anybody's.
+        """
+        records, user = await self._records(), current_user()
+        own = [one for one in records if user_in(one.spec.by) == user] if run == LAST and user else []
+        for record in own or records:
             if run and run in (record.run_id, record.spec.name, LAST):
+                if run == LAST and not own and record.spec.by and current_actor().name.startswith("unix:"):
+                    log.warning(f"you have no run, so 'last' is run {record.run_id} of {record.spec.by}")
                 return self._handle(record.run_id, record.spec.kind)
         await self._mesh.state.synced()
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"

@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Unpack
 
 import msgspec
+import structlog
 
 from consensus.machines.runs import ACTIVE, Action, Copy, RunRecord, RunSpec
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.audit import audit
+from meshnode.core.audit import audit, current_actor
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
@@ -43,6 +44,8 @@ from meshnode.models.limits.run_budget import within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import NAME, Run, new_run, resolve_run
+
+log = structlog.get_logger("meshnode.jobs")
 
 FOLLOW_S = 0.1
 RESTART_S = 5.0
@@ -131,6 +134,10 @@ class Jobs:
         if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
             raise Unreachable(f"{no_host(request.tags)}, or add --here")
         run, reused = await self._new_run(request)
+        earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
+        is_from_python = current_actor().name.startswith("unix:")  # the command line has its own warning
+        if is_from_python and earlier is not None and earlier.budget and request.budget_usd is None:
+            log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
         spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
         deltas = _deltas(run, request, content, reused, keys)
         await self._detached.submitter.commit(

@@ -10,6 +10,7 @@ import msgspec
 
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
+from meshnode.jobs.terms import JobTerms
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +33,7 @@ class Attempt:
     folders: Mapping[str, Path] = field(default_factory=dict)
     notes: Path | None = None
     exact_replay: bool = False
+    terms: JobTerms = field(default_factory=JobTerms)
 
 
 class ReplayReport(msgspec.Struct):

@@ -37,6 +37,7 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.terms import stored_terms
 from meshnode.jobs.verdict import JobVerdict, caveats
 from meshnode.jobs.workspace import STARTUP, Workspace
 from meshnode.mesh import Mesh
@@ -181,6 +182,7 @@ class Execution:
                 },
                 notes=self._workspace.root / "replay",
                 exact_replay=spec.exact_replay,
+                terms=await stored_terms(self._writer.store, self._run_id),
             )
             gateway = self._gateway = await stack.enter_async_context(
                 open_attempt_gateway(site.models, site.mesh, attempt)

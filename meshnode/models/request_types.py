@@ -90,6 +90,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     cache_control: the client's `Cache-Control` header.
     may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
     is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
+    is_job: it has the terms of the job that sends it; see `meshnode.jobs.terms`.
     """
 
     model: str
@@ -103,6 +104,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     cache_control: str = ""
     may_wait: bool = True
     is_local: bool = False
+    is_job: bool = False
 
     @cached_property
     def fields(self) -> Mapping[str, msgspec.Raw]:

@@ -116,6 +116,7 @@ class Models:
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
         self.relay: JobRelay | None = None  # set in a client that runs inside a job
+        self.job_terms: Callable[[Call], Awaitable[Call]] | None = None  # applies those of a request's job
         self._peer_requests = PeerRequests(mesh, self._endpoints, lambda: self.advertiser.is_leaving)
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
@@ -144,6 +145,8 @@ class Models:
 
         Raises UnknownMethod (no such model), Unreachable, Overloaded, MeshTimeout, InvalidInput, RemoteError.
         """
+        if call.origin.run and not call.is_job and self.job_terms is not None and self.relay is None:
+            call = await self.job_terms(call)
         return await self.observed(call, tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
 
     async def observed(self, call: Call, request: Awaitable[Answer]) -> Answer:

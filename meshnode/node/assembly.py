@@ -29,6 +29,7 @@ from meshnode.detached.api import DetachedRuns
 from meshnode.detached.execution import Engine
 from meshnode.errors import MeshError
 from meshnode.jobs.api import Jobs
+from meshnode.jobs.terms import RemoteJobTerms
 from meshnode.mesh import Member, MemberChange
 from meshnode.models.cache import shard_bytes
 from meshnode.models.cache.service import LmCache
@@ -281,6 +282,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
 
     def _jobs(self, detached: DetachedRuns, models: Models, secured: MeshSecurity | None) -> Jobs:
         config = self.config
+        models.job_terms = RemoteJobTerms(self.mesh).apply
         site = partial(job_site, config, self.mesh, models, secured)
         return Jobs(self.mesh, detached, site, slots=0 if config.accept_apps is None else config.job_slots)
 

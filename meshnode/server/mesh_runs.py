@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 
 from consensus.machines.runs import RunRecord
+from meshnode.core.audit import current_user
 from meshnode.core.fan_out import request_all
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Request
@@ -18,7 +19,7 @@ from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.run_liveness import MESH_STATUS
-from meshnode.storage.runs import LAST, NAME, is_generated_id
+from meshnode.storage.runs import LAST, NAME, is_generated_id, user_in
 
 QUERY_TIMEOUT_S = 30.0
 LIST_S = 2.0  # a node that takes longer is left out of the list
@@ -73,17 +74,25 @@ class MeshRuns:
         """Translate a name or "last" into the id of the newest such run. An id or an unknown name is returned as it is.
 
         Detached runs are ordered by the replicated log, whatever their submitters' clocks said, and count even while
-        their copies are down.
+        their copies are down. "last" is the caller's own newest run, or else anybody's.
         """
         if is_generated_id(run):
             return run
-        listed = await self.newest({"limit": "5" if run == LAST else "200", "match": run})  # earlier releases list all
+        if run == LAST and (user := current_user()) and (own := await self._find(run, user)) != run:
+            return own
+        return await self._find(run, "")
+
+    async def _find(self, run: str, user: str) -> str:
+        """Like `find`, among one user's runs, or among all if `user` is empty."""
+        params = {"limit": "5" if run == LAST else "200", "match": run, "user": user}  # earlier releases list all
+        listed = [one for one in await self.newest(params) if user in ("", user_in(one.get("by")))]
         if any(one["run_id"] == run for one in listed):
             return run
         records = await self._records()
         named = (one for one in listed if run in (LAST, one.get(NAME)) and one["run_id"] not in records)
         found = [(one["created"], one["run_id"]) for one in named]
         detached = [one for one in records.values() if run in (LAST, one.spec.name) and one.status != "deleted"]
+        detached = [one for one in detached if user in ("", user_in(one.spec.by))]
         found += [(one.spec.created_ms / 1000, one.run_id) for one in detached[-1:]]
         return max(found)[1] if found else run
 

@@ -46,6 +46,7 @@ from meshnode.storage.runs import (
     all_runs,
     matching_runs,
     no_such_run,
+    user_in,
 )
 from meshnode.storage.trial_rows import TrialRows
 from meshnode.usage import Use
@@ -97,7 +98,9 @@ def newest(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, A
     """List the newest runs, with scores where the summary has them. `match` selects an id, a name or "last"."""
     with _store() as store:
         if "match" in params:  # several, since the first may be copies of runs that were just deleted
-            found = list(islice((run for run in matching_runs(store, params["match"]) if _is_visible(run, meshes)), 5))
+            user, matches = params.get("user", ""), matching_runs(store, params["match"])
+            wanted = (run for run in matches if user in ("", user_in(run.settings.get("by"))))
+            found = list(islice((run for run in wanted if _is_visible(run, meshes)), 5))
         else:
             found = _visible_runs(store, meshes, limit_of(params))
     return [(asdict(run) if "whole" in params else {}) | _run_summary(run) for run in found]

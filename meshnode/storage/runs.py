@@ -275,6 +275,11 @@ def check_run_id(run_id: str) -> str:
     return run_id
 
 
+def user_in(by: str | None) -> str:
+    """Return the user in a run's `by` setting, which is USER@HOST or only a name."""
+    return (by or "").rsplit("@", 1)[0][:100]
+
+
 def resolve_run(store: Runs, run: str) -> Run:
     """Load the first of `matching_runs`. Raises InvalidInput or StorageError."""
     return next(matching_runs(store, run), None) or store.load_run(run)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import click
 
@@ -17,7 +18,7 @@ from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, seconds_of
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
-from meshnode.cli.connection.http_client import UPLOAD_S, post_lines
+from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.runs.control import attached_run
@@ -98,6 +99,7 @@ def submit(
     known = local_secrets(node, dry_run=True)
     packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files))
     _report(packed, shows_log=here or out is not None)
+    _report_budget(packed, None if here else node)
     if here:
         from meshnode.cli.jobs.here import run_here
 
@@ -176,7 +178,6 @@ def _with_trailing_budget(packed: Package) -> Package:
         return packed
     if re.search(rb"budget[-_]usd", (packed.folder / request.script).read_bytes()):
         return packed
-    print_status(f"the job's budget is {found[1]} USD")
     return replace(packed, request=msgspec.structs.replace(request, budget_usd=float(found[1])))
 
 
@@ -197,6 +198,22 @@ def _report(packed: Package, *, shows_log: bool) -> None:
     own = {flag for option in submit.params for flag in option.opts} & {"--budget-usd", "--secret", "--reuse", "--here"}
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
         print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")
+
+
+def _report_budget(packed: Package, node: MeshConnection | None) -> None:
+    """State the job's budget, or that it has none. node: None for a job that runs here."""
+    budget, reuse = packed.request.budget_usd, packed.request.reuse
+    dropped = None if reuse is None else "the budget of the earlier job, if it had one"
+    if reuse is not None and node is not None and attached_run(reuse, node) is None:
+        with suppress(MeshError):  # it ran here, or the submission reports the problem
+            earlier = get(node, f"/detached-runs/{quote(reuse, safe='', errors='replace')}")
+            dropped = earlier["budget"] and f"the budget of job {earlier['run']}, {earlier['budget']:g} USD"
+    if budget is not None:
+        print_status(f"the job's budget is {budget:g} USD")
+    elif dropped:
+        print_status(f"warning: the job has no budget: --reuse does not keep {dropped}; set one with --budget-usd")
+    else:
+        print_status("the job has no budget of its own; --budget-usd sets one")
 
 
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from meshnode.cli.optimize import report as optimize_report
 from meshnode.cli.optimize.report import write_state
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
+from meshnode.cli.runs.lookup import name_owner
 from meshnode.errors import InvalidInput, MeshError, error_of
 
 
@@ -176,6 +177,7 @@ def attached_run(run: str, node: MeshConnection) -> str | None:
         found = get(node, f"/data/runs/{quote(run, errors='replace')}/resolve")
     except MeshError:  # an earlier release, or a problem that the next request reports
         return None
+    name_owner(run, found["run"], found.get("by"))
     return None if found["detached"] or found["run"] == run else str(found["run"])
 
 

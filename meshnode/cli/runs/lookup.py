@@ -5,6 +5,8 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+import click
+
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import InvalidInput, Unreachable
@@ -16,6 +18,25 @@ if TYPE_CHECKING:
 
 def load_run(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:
     """Load a run by id or name, or the newest. url: the value of --runs. Raises as `meshnode.runs.load` does."""
+    stored = _load(run, url, node)
+    name_owner(run, stored.run_id, stored.run.settings.get("by"))
+    return stored
+
+
+def name_owner(given: str, run_id: str, by: str | None) -> None:
+    """Report, once per command, that a name or "last" means a run that was started by someone else or elsewhere."""
+    if not by or given == run_id:
+        return
+    from meshnode.evaluation.run_writer import user_at_host
+
+    context = click.get_current_context(silent=True)
+    named = set() if context is None else context.meta.setdefault("meshnode.named_owners", set())
+    if by != user_at_host() and run_id not in named:
+        named.add(run_id)
+        print_status(f"{given!r} is run {run_id} of {by}")
+
+
+def _load(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:
     from meshnode.runs import load
 
     if node is not None and node.is_explicit:

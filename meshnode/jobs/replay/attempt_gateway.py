@@ -68,6 +68,7 @@ class AttemptGateway:
         self._writer = attempt.writer
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(run=attempt.run_id)
+        self._terms = attempt.terms
         self._flights: dict[Flight, asyncio.Task[None]] = {}
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
         self._explaining: asyncio.Task[None] | None = None
@@ -123,7 +124,7 @@ class AttemptGateway:
 
     async def _respond(self, call: Call, client: Client) -> Answer:
         """Return the recorded response to a request, or else a new one."""
-        call = with_changes(call, origin=replace(call.origin, run=self._origin.run))
+        call = self._terms.apply(with_changes(call, origin=replace(call.origin, run=self._origin.run)))
         key = RequestKey(call, client.headers.get(CALLER_HEADER, b""), client.server, self._journal.notes.mask)
         try:
             recorded = await self._matcher.find(key)

@@ -22,6 +22,8 @@ async def open_worker_gateway(models: Models, run_id: str, variables: JobVariabl
 
     async def respond(call: Call, _: Client) -> Answer:
         call = with_changes(call, origin=replace(call.origin, run=run_id, inner_run=""))
+        if models.job_terms is not None:
+            call = await models.job_terms(call)
         return await (named_servers.ask(call) if isinstance(call, NamedCall) else models.ask(call))
 
     listener = Listener(respond, models, variables, {offer.model for _, offer in models.offers()})

@@ -64,7 +64,8 @@ class RunRoutes:
     async def _resolve(self, request: Request) -> Response:
         runs = await self._runs_for(request)
         run, record = await runs.resolve(request.path_params["run"])
-        return json_response({"run": run, "detached": record is not None})
+        owner = {} if record is None else {"by": record.spec.by}
+        return json_response({"run": run, "detached": record is not None, **owner})
 
     def _handler(self, query: str) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:
