@@ -241,23 +241,33 @@ class RunHandle:
         await self._control("pause")
 
     async def resume(
-        self, *, budget_usd: float | None = None, retry_failed: bool = False, budget: float | None = None
+        self,
+        *,
+        budget_usd: float | None = None,
+        retry_failed: bool = False,
+        budget: float | None = None,
+        prices: Mapping[str, tuple[float, float]] | None = None,
     ) -> None:
         """Continue a paused or failed run.
 
         budget_usd: a new total, including what is spent. budget: an alias of it. retry_failed: rerun failed rows, even
-        if the run is done.
+        if the run is done. prices: for a job, dollars per million input and output tokens of models that have no price.
         """
         budget = resolve_budget_alias("budget_usd", budget_usd, budget)
         if budget is not None:
             budget_limit(self.id, budget := float(budget))
         if retry_failed and self._record().spec.kind != EVALUATION:
             raise InvalidInput("retry_failed applies only to an evaluation; leave it out")
+        if prices:
+            await self._add_prices(prices)
         await self._control("retry" if retry_failed else "resume", budget)
 
     async def delete(self) -> None:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
         await self._control("delete")
+
+    async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
+        raise InvalidInput(f"only a job takes prices; set price_input and price_output in [models.{min(prices)}]")
 
     async def _wait_until_inactive(self, timeout_s: float | None) -> RunRecord:
         changed = asyncio.Event()

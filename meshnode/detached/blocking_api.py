@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Unpack
 
 from meshnode.detached.api import DetachedRuns, RunHandle, RunStatus
@@ -76,10 +76,15 @@ class BlockingRunHandle:
         self._run(self._handle.pause())
 
     def resume(
-        self, *, budget_usd: float | None = None, retry_failed: bool = False, budget: float | None = None
+        self,
+        *,
+        budget_usd: float | None = None,
+        retry_failed: bool = False,
+        budget: float | None = None,
+        prices: Mapping[str, tuple[float, float]] | None = None,
     ) -> None:
-        """Continue a paused or failed run, optionally with a new total budget in dollars."""
-        self._run(self._handle.resume(budget_usd=budget_usd, retry_failed=retry_failed, budget=budget))
+        """Continue a paused or failed run, optionally with a new total budget in dollars, or a job's prices."""
+        self._run(self._handle.resume(budget_usd=budget_usd, retry_failed=retry_failed, budget=budget, prices=prices))
 
     def delete(self) -> None:
         """Delete all copies of a run that is not active."""

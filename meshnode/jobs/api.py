@@ -38,6 +38,7 @@ from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
+from meshnode.jobs.terms import Prices, checked_prices, prices_part, write_prices
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
@@ -83,6 +84,12 @@ class JobHandle(RunHandle):
     async def may_write(self) -> bool:
         """Return whether more output or files may come: the job is active, or has not finished stopping."""
         return self.status in ACTIVE or await self._is_stopping()
+
+    async def _add_prices(self, prices: Prices) -> None:
+        await self._mesh.state.barrier("linearizable")
+        if self.status not in ("paused", "failed"):
+            raise InvalidInput(f"job {self.id} is {self.status}; only a paused or failed job takes new prices")
+        await write_prices(self._mesh, self._record(), await self.stored.prices() | checked_prices(prices))
 
     async def _not_done_error(self, record: RunRecord) -> MeshError:
         if record.status == "paused" and record.reason and (await self.stored.state()).progress.needs_user:
@@ -293,6 +300,8 @@ async def _deltas(
     spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
     described = {parts.SPEC: spec, parts.STATE: JobState(), parts.PROJECT: request.project}
     yield Delta(parts=[json_part(number, value) for number, value in described.items()])
+    if prices := ({} if reused is None else await reused.prices()) | request.prices:
+        yield Delta(parts=[prices_part(prices)])
     missing = request.project.size
     async for part in chunk_parts(parts.PROJECT_CHUNKS, content):
         if (missing := missing - len(part.data)) < 0:

@@ -81,6 +81,7 @@ class JobTotals(msgspec.Struct):
     failed: int = 0
     held_s: float = 0.0
     paid_again_usd: float = 0.0
+    first_error: str = ""
 
 
 class AttemptProgress(msgspec.Struct):

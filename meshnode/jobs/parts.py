@@ -17,6 +17,7 @@ KIND = JOB
 
 STATE, SPEC, SECRETS, PROJECT, FILES = range(5)  # PROJECT and FILES are lists of files
 VERSIONS = 100  # the packages of the first attempt
+# 150 has the prices; see `terms`
 CHOICE_PAGES = 200  # see `replay.notes`
 LOG_PAGES = 1_000
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order

@@ -15,6 +15,7 @@ from meshnode.jobs import parts
 from meshnode.jobs.attempt import JobTotals, ReplayReport
 from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
 from meshnode.jobs.parts import JobSpec, JobState
+from meshnode.jobs.terms import read_prices
 from meshnode.shipping.bundle import File
 from meshnode.shipping.project import Project
 from meshnode.storage.runs import Finished
@@ -81,6 +82,10 @@ class JobReader:
     async def state(self) -> JobState:
         """Return the state of the latest attempt."""
         return msgspec.json.decode(await required_part(self._read, parts.STATE), type=JobState)
+
+    async def prices(self) -> dict[str, tuple[float, float]]:
+        """Return the prices that its user has supplied."""
+        return await read_prices(self._read)
 
     async def project(self) -> Project:
         """Return the list of submitted files."""

@@ -19,6 +19,7 @@ from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.parts import JobSpec, Restart
+from meshnode.jobs.terms import checked_prices
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
 from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, read_variables
@@ -37,6 +38,7 @@ class JobOptions(TypedDict, total=False):
     """The options of a job.
 
     name: to use instead of the id. budget_usd: the job pauses when its model requests have cost this much.
+    prices: dollars per million input and output tokens, for models whose price is unknown.
     tags: those that its host must have. secrets, env: environment variables; secrets are encrypted and redacted.
     timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
     reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
@@ -47,6 +49,7 @@ class JobOptions(TypedDict, total=False):
 
     name: str | None
     budget_usd: float | None
+    prices: Mapping[str, tuple[float, float]]
     tags: Mapping[str, str]
     secrets: Mapping[str, str]
     env: Mapping[str, str]
@@ -60,13 +63,14 @@ class JobOptions(TypedDict, total=False):
     by: str | None
 
 
-class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`."""
 
     command: list[str]
     project: Project
     name: str | None = None
     budget_usd: float | None = None
+    prices: dict[str, tuple[float, float]] = {}
     tags: dict[str, str] = {}
     secrets: dict[str, str] = {}
     env: dict[str, str] = {}
@@ -111,6 +115,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidInput(f"{self.name!r} cannot name a run; use 1 to 64 letters, digits, '.', '_' or '-'")
         if self.budget_usd is not None:
             budget_limit("", self.budget_usd)
+        checked_prices(self.prices)
         if self.timeout_s is not None and not 0 < self.timeout_s < math.inf:
             raise InvalidInput(f"timeout_s must be a number of seconds above 0, got {self.timeout_s}")
         if invalid := [one for one in self.direct if not _HOST.fullmatch(one)]:

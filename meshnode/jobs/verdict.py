@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from meshnode.core.text.money import dollars
 from meshnode.detached.ownership import RunPaused
-from meshnode.errors import BudgetUsedUp, MeshError
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.attempt import AttemptProgress, JobTotals
 from meshnode.jobs.parts import JobState
@@ -59,6 +59,9 @@ class JobVerdict:
         except (BudgetUsedUp, asyncio.CancelledError):  # a user or an administrator has decided this
             state.progress.counts = False
             raise
+        except InvalidInput as error:  # a limit cannot be enforced, for example without a price
+            state.progress.counts, state.progress.needs_user = False, True
+            raise RunPaused(gateway.hide(str(error))) from None
         except MeshError as error:
             state.progress.cause = gateway.hide(str(error))
             # Waiting out an outage is free, however many restarts it takes.
@@ -80,6 +83,7 @@ class JobVerdict:
             restarts=earlier.restarts,
             succeeded=max(earlier.succeeded, counts.replayed) + counts.succeeded,
             failed=earlier.failed + counts.failed + counts.broken,
+            first_error=earlier.first_error or counts.first_error,
             held_s=state.totals.held_s + (elapsed_s if gateway.waiting else 0.0),
             paid_again_usd=earlier.paid_again_usd + (counts.usd * repeated / report.requested if repeated > 0 else 0.0),
         )
@@ -88,14 +92,12 @@ class JobVerdict:
         """Return the job's ending, which is a failure if it sent model requests and none succeeded."""
         self.update(state, 0.0)
         totals = state.totals
-        if totals.succeeded or not totals.failed or self._gateway is None:
+        if totals.succeeded or not totals.failed:
             return ending
         spent = await spent_on(mesh, run_id)  # includes the requests of its remote programs
         if spent is not None and spent.calls > totals.failed:
             return ending
-        problem = f"no model request succeeded ({totals.failed:,} failed)"
-        if first_error := self._gateway.counts.first_error:
-            problem += f": {first_error}"
+        problem = f"no model request succeeded ({totals.failed:,} failed): {totals.first_error}"
         return Ending(ending.code or 1, f"{ending.reason}; {problem}" if ending.reason else problem)
 
 
@@ -106,6 +108,8 @@ def caveats(totals: JobTotals) -> str:
         notes.append(f"{totals.failed:,} of {totals.failed + totals.succeeded:,} model requests failed")
     if totals.paid_again_usd:
         notes.append(f"its restarts paid up to {dollars(totals.paid_again_usd)} again")
+    if totals.first_error:
+        notes.append(f"the first error: {totals.first_error}")
     return "; ".join(notes)
 
 

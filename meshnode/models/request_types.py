@@ -91,6 +91,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
     is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
     is_job: it has the terms of the job that sends it; see `meshnode.jobs.terms`.
+    price: dollars per million input and output tokens, which apply only if its endpoint knows no price.
     """
 
     model: str
@@ -105,6 +106,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     may_wait: bool = True
     is_local: bool = False
     is_job: bool = False
+    price: tuple[float, float] | None = None
 
     @cached_property
     def fields(self) -> Mapping[str, msgspec.Raw]:

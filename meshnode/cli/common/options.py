@@ -61,6 +61,25 @@ class DashValueCommand(click.Command):
         return super().parse_args(ctx, [*given, "--", *values])
 
 
+def _parse_prices(_context: click.Context, _option: click.Parameter, texts: Iterable[str]) -> dict[str, list[float]]:
+    prices = {}
+    for text in texts:
+        if (found := re.fullmatch(r"(\S+)=(\d*\.?\d+)(?:[,/:](\d*\.?\d+))?", text)) is None:
+            raise click.BadParameter(f"{text!r} is not MODEL=INPUT,OUTPUT; for example: my-model=0.15,0.60")
+        prices[found[1]] = [float(found[2]), float(found[3] or found[2])]
+    return prices
+
+
+price_option = click.option(
+    "--price",
+    "prices",
+    metavar="MODEL=INPUT,OUTPUT",
+    multiple=True,
+    callback=_parse_prices,
+    help="A job's USD per million tokens for a model without a known price; repeat for more.",
+)
+
+
 def pairs_of(texts: Iterable[str], flag: str, example: str) -> dict[str, str]:
     """Parse the K=V values of a repeatable flag. Raises BadParameter with the flag and an example."""
     found = {}

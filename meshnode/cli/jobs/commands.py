@@ -15,7 +15,7 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import budget_option, json_option, pairs_of, seconds_of
+from meshnode.cli.common.options import budget_option, json_option, pairs_of, price_option, seconds_of
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGS]...")
 @click.option("--name", metavar="NAME", help="A name for the job, to use instead of its id.")
 @budget_option(description="Pause the job when its model requests have cost this much.")
+@price_option
 @click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
 @click.option(
     "--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable, exported or in .env, encrypted."
@@ -195,7 +196,13 @@ def _report(packed: Package, *, shows_log: bool) -> None:
     with suppress(AppError):  # the host reports it
         for warning in [] if shows_log else find_requirements(packed.folder, request.script).warnings:
             print_status(f"warning: {warning}")
-    own = {flag for option in submit.params for flag in option.opts} & {"--budget-usd", "--secret", "--reuse", "--here"}
+    own = {flag for option in submit.params for flag in option.opts} & {
+        "--budget-usd",
+        "--price",
+        "--secret",
+        "--reuse",
+        "--here",
+    }
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
         print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")
 

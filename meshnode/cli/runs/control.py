@@ -13,7 +13,7 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import budget_option, json_option
+from meshnode.cli.common.options import budget_option, json_option, price_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, get_lines, post
@@ -141,12 +141,20 @@ def pause(run: str, node: MeshConnection, as_json: bool) -> None:
 @click.command()
 @click.argument("run")
 @budget_option("--budget", "budget", description="A new budget, including what is spent.")
+@price_option
 @click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
 @mesh_options
 @json_option
-def resume(run: str, budget: float | None, retry_failed: bool, node: MeshConnection, as_json: bool) -> None:
+def resume(
+    run: str,
+    budget: float | None,
+    prices: dict[str, list[float]],
+    retry_failed: bool,
+    node: MeshConnection,
+    as_json: bool,
+) -> None:
     """Continue a paused or failed detached run."""
-    body = {"budget": budget, "retry_failed": retry_failed}
+    body = {"budget": budget, "retry_failed": retry_failed} | ({"prices": prices} if prices else {})
     print_run_status(post(node, f"{_detached_path(run, node)}/resume", body), as_json=as_json)
 
 

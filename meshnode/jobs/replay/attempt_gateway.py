@@ -11,8 +11,10 @@ from typing import NoReturn
 import structlog
 from msgspec.structs import replace
 
+from channels.text import readable
 from consensus.machines.ledger import NANO
 from meshnode.core.config.vendors import vendor_of
+from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import Closed, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, ReplayReport, RequestCounts
 from meshnode.jobs.replay.flights import Flight
@@ -199,6 +201,7 @@ class AttemptGateway:
                 self._journal.release(key.digest, index)
         elif flight.has_begun and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
             self.counts.broken += 1
+            self._note_error(error)
             self._interruption.report(Unreachable(f"a streamed response broke off: {error}"))
             return
         else:
@@ -214,7 +217,10 @@ class AttemptGateway:
     def _count_failure(self, error: MeshError) -> None:
         self.report.failed += 1
         self.counts.failed += 1
-        self.counts.first_error = self.counts.first_error or self.hide(str(error))
+        self._note_error(error)
+
+    def _note_error(self, error: MeshError) -> None:
+        self.counts.first_error = self.counts.first_error or readable(self.hide(hide_in_text(str(error))))[:400]
 
     def _count_new_response(self, call: Call, response: Answer | None) -> None:
         self.counts.succeeded += call.form not in UNMETERED

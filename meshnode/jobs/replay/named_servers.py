@@ -22,6 +22,7 @@ from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.http_client.responses import EVENTS
 from meshnode.models.json_bodies import encode
+from meshnode.models.limits.middleware import price_advice
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.providers.http_responses import StreamsWithUsage, buffered_response, streamed_response
 from meshnode.models.request_types import Answer, Backend, Call, Usage, UsageDetails
@@ -69,11 +70,11 @@ class NamedServers:
     def __init__(self, models: Models) -> None:
         self._models = models
         self._pools: dict[tuple[str, ClientSettings], HttpConnectionPool] = {}
-        self._endpoints: dict[tuple[str, str, str], _NamedEndpoint] = {}
+        self._endpoints: dict[tuple[str, str, str, tuple[float, float] | None], _NamedEndpoint] = {}
 
     async def ask(self, call: NamedCall) -> Answer:
         """Send a request once. Raises MeshError."""
-        key = call.origin_url, call.family, call.model
+        key = call.origin_url, call.family, call.model, call.price
         if key not in self._endpoints:
             await asyncio.to_thread(find_listed, call.model)  # loading the price list would stall the loop
         if key not in self._endpoints:
@@ -116,9 +117,17 @@ class _NamedEndpoint:
         self._is_private = is_private(first.url)
         settings, is_azure = self._listed(first.model, first.family), _AZURE.search(first.url) is not None
         host = urlsplit(first.origin_url).netloc
-        advice = f"a budget applies but the price of {first.model} at {host} is unknown: exempt it with --direct {host}"
+        if settings is None and first.price is not None:
+            settings = ModelSettings(
+                base=self._base, model="?", price_input=first.price[0], price_output=first.price[1]
+            )
+        advice = (
+            f"a budget applies but the price of {first.model} at {host} is unknown: {price_advice(first.model)}, "
+            f"or exempt it with --direct {host}"
+        )
         self._metered = partial(models.metered, self._send, first.model, unpriced=advice)
         self._may_be_alias = first.family in _KNOWN_FAMILIES and (is_azure or (self._is_private and settings is None))
+        self._may_be_alias &= settings is None or settings.price_input is None
         self._backend: Backend = self._metered(settings or self._unlisted(is_free=self._is_private or is_azure))
         self._is_unpriced = settings is None
         # Until Azure has named the model, its requests reserve nothing, so they go one at a time.

@@ -10,13 +10,14 @@ from urllib.parse import urlsplit
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.vendors import vendor_of
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, UnknownMethod
 from meshnode.gateway.error_formats import Refused
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.named_servers import NamedCall, NamedServers
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.jobs.startup._meshnode_redirect import is_loopback
+from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import UNMETERED, Answer, Call, with_changes
 from meshnode.models.responses.verdicts import Verdict, verdict_of
@@ -92,7 +93,7 @@ class Sender:
                 return outcome, None
             outcome, error, remedy = self._judge(call, outcome)
             if flight.has_begun or remedy is Remedy.DELIVER or (remedy is Remedy.PROBE and is_server_well):
-                return outcome, error
+                return outcome, await _with_spelling_hint(call, outcome, error)
             if remedy is Remedy.STOP:
                 self._interruption.report(error)
                 break
@@ -185,6 +186,13 @@ class Sender:
         if isinstance(call, NamedCall) and isinstance(outcome, Answer) and outcome.status in (401, 403):
             return True  # its signature has expired, but the server works
         return isinstance(outcome, Answer) and outcome.status < 400
+
+
+async def _with_spelling_hint(call: Call, outcome: Answer | MeshError, error: MeshError) -> MeshError:
+    """Add the nearest listed names to the error for a model that does not exist."""
+    if verdict_of(outcome) is Verdict.MISSING and (hint := await asyncio.to_thread(spelling_hint, call.model)):
+        return UnknownMethod(f"{hint} {error}")
+    return error
 
 
 def _endpoint_of(call: Call) -> str:

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from time import monotonic
 
 from meshnode.models.request_types import NATIVE_ONLY, Answer, Backend, Call, Usage
-from meshnode.models.responses.verdicts import Verdict, verdict_of
+from meshnode.models.responses.upstream_errors import error_of
+from meshnode.models.responses.verdicts import UNLISTED_MODEL, Verdict, verdict_of
 
 _DECAY_S = 30.0
 _OPTIONAL_FORMS = NATIVE_ONLY | {"embeddings"}  # a working server may lack these routes
@@ -39,12 +40,16 @@ class EndpointStatistics:
         was_unusable, self._unusable_at = self.is_unusable, -math.inf
         return was_unusable
 
-    def record_response(self, call: Call, answer: Answer) -> bool:
-        """Record a response, and return whether the endpoint did its part."""
+    def record_response(self, call: Call, answer: Answer) -> bool | None:
+        """Record a response, and return whether the endpoint did its part; None if a budget kept it from trying."""
         if answer.status < 400:
             self._unusable_at = -math.inf
             return True
         verdict = verdict_of(answer)
+        if verdict is Verdict.BUDGET:
+            if not self.answered and error_of(answer.body or b"").get("reason") == UNLISTED_MODEL:
+                self._unusable_at = monotonic()
+            return None
         if verdict.is_unusable and not (verdict is Verdict.MISSING and call.form in _OPTIONAL_FORMS and self.answered):
             self._unusable_at = monotonic()
         return answer.status < 500 and not verdict.is_outage

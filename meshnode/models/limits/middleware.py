@@ -11,11 +11,13 @@ import structlog
 
 from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.vendors import vendor_of
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
 from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import RequestProfile, profile_of
 from meshnode.models.limits.reservations import Reservations, Risk
@@ -26,11 +28,13 @@ from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.responses.upstream_errors import SHOULD_RETRY
+from meshnode.models.responses.verdicts import UNLISTED_MODEL
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 log = structlog.get_logger("meshnode.models")
 
 LEASE_WAIT_S = 1.0
+MAX_SUPPLIED_PRICES = 16
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
@@ -45,6 +49,15 @@ def warn_without_price(name: str, settings: ModelSettings) -> None:
 
 def _unpriced(name: str) -> str:
     return f"a budget applies but the price of {name} is unknown: set price_input and price_output in [models.{name}]"
+
+
+def price_advice(name: str) -> str:
+    """Return how a job's user supplies a model's price."""
+    return f"give `submit` or `runs resume` its USD per million tokens with --price {name}=INPUT,OUTPUT"
+
+
+class _UnknownPrice(InvalidInput):
+    """A budget applies to a model without a price."""
 
 
 def with_limits(
@@ -89,6 +102,8 @@ class _LimitedBackend:
         unpriced: str | None,
     ) -> None:
         self._unpriced = unpriced
+        self._settings = settings
+        self._by_price: dict[tuple[float, float], _LimitedBackend] = {}
         self._throttle = throttle
         self._backend = backend
         self._name = name
@@ -104,16 +119,41 @@ class _LimitedBackend:
 
     async def answer(self, call: Call) -> Answer:
         """Admit, send and settle a request."""
+        if self._price is None and call.price is not None:
+            return await self._at_price(call.price).answer(call)
         try:
             admission = None if self._limits.is_open else await self._admit(call)
         except BudgetUsedUp as error:
             return _limit_error(str(error), reason=error.code, run_id=error.run_id)
+        except _UnknownPrice:
+            return self._unknown_price_error(call)
         except InvalidInput as error:
             return _limit_error(str(error))
         request = self._send(call, admission)
         if not self._is_paid:  # aborting it frees its server, and there is no cost to learn
             return await request
         return await self._limits.abandoned.shield(request, is_stream=call.stream)
+
+    def _at_price(self, price: tuple[float, float]) -> _LimitedBackend:
+        """Return this endpoint's accounting at the price that a job has supplied."""
+        if price not in self._by_price:
+            if len(self._by_price) >= MAX_SUPPLIED_PRICES:
+                del self._by_price[next(iter(self._by_price))]
+            settings = msgspec.structs.replace(self._settings, price_input=price[0], price_output=price[1])
+            self._by_price[price] = _LimitedBackend(
+                self._backend, self._name, settings, self._limits, self._spending, self._throttle, None
+            )
+        return self._by_price[price]
+
+    def _unknown_price_error(self, call: Call) -> Answer:
+        name, is_vendors = self._name, vendor_of(self._name) is not None
+        for_job = f"a budget applies but the price of {name} is unknown: {price_advice(name)}"
+        message = self._unpriced or (for_job if call.is_job else _unpriced(name))
+        if hint := spelling_hint(
+            name if is_vendors or self._unpriced else self._settings.model or name, self._settings.base
+        ):
+            message = f"{hint} If the name is right, {message}"
+        return _limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
 
     async def _send(self, call: Call, admission: _Admission | None) -> Answer:
         try:
@@ -187,7 +227,7 @@ class _LimitedBackend:
             return None
         reservations, profile = self._reservations, admission.profile
         if reservations is None:
-            raise InvalidInput(self._unpriced or _unpriced(self._name))
+            raise _UnknownPrice(self._name)
         if (risk := reservations.risk(profile)) != "none" and self._is_paid:
             left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
             if not reservations.try_acquire(account, risk, profile, left):

@@ -8,11 +8,14 @@ from __future__ import annotations
 import re
 import time
 from datetime import UTC, datetime
+from difflib import get_close_matches
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import msgspec
+
+from meshnode.core.config.vendors import VENDORS
 
 if TYPE_CHECKING:
     from genai_prices.types import ModelInfo
@@ -65,7 +68,7 @@ def find_listed(model: str, base: str | None = None) -> ListedModel | None:
     providers = get_snapshot().providers
     by_id = {one.id: one for one in providers}
     model = model.removeprefix("models/")
-    candidates = [(one.id, model) for one in providers if base and re.match(one.api_pattern, base)]
+    candidates = [(provider, model) for provider in _providers_at(base)]
     prefix, _, rest = model.partition("/")
     if base is None and rest and prefix != "openai":  # "openai/" stands for any compatible server
         candidates.append((_PREFIXES.get(prefix, prefix), rest))
@@ -87,6 +90,28 @@ def _at_hugging_face(model: str) -> ListedModel | None:
     found = [ListedModel(one.id, info) for one in hosts if (info := one.find_model(name)) is not None]
     named = [one for one in found if one.provider == f"huggingface_{host}"]
     return max(named or found, key=lambda one: sum(one.rates("", time.time())[-1][1].values()), default=None)
+
+
+@lru_cache(maxsize=256)
+def spelling_hint(model: str, base: str | None = None) -> str:
+    """Return a sentence with the listed names nearest to an unlisted one, or an empty string if none is near."""
+    from genai_prices.data_snapshot import get_snapshot
+
+    prefix, _, rest = model.partition("/")
+    is_prefixed = rest and prefix in VENDORS
+    name, lead = (rest, f"{prefix}/") if is_prefixed else (model, "")
+    wanted = [_PREFIXES.get(prefix, prefix)] if is_prefixed else _providers_at(base) or _PROPRIETARY
+    known = {info.id for one in get_snapshot().providers if one.id in wanted for info in one.models}
+    nearest = [] if name in known else get_close_matches(name[:200], known, n=3, cutoff=0.8)
+    names = " or ".join(repr(lead + one) for one in nearest)
+    return f"no listed model is named {model!r}; did you mean {names}?" if nearest else ""
+
+
+def _providers_at(base: str | None) -> list[str]:
+    from genai_prices.data_snapshot import get_snapshot
+
+    url = (base or "").replace("//api.together.ai", "//api.together.xyz", 1)  # the list has only its older domain
+    return [one.id for one in get_snapshot().providers if url and re.match(one.api_pattern, url)]
 
 
 @cache

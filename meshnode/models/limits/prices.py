@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.vendors import vendor_of
 from meshnode.models.limits.price_list import ListedModel, Rates, RateTable, find_listed
 from meshnode.models.request_types import Usage, UsageDetails
 from meshnode.usage import Use
@@ -130,6 +131,8 @@ def _token_surcharges(rates: Rates, details: UsageDetails, uncached: int) -> flo
 def price_of(name: str, settings: ModelSettings) -> Price | None:
     """Return an endpoint's prices. None means unknown, not free."""
     listed = find_listed(settings.model or name, settings.base)
+    if listed is None and settings.model and (vendor := vendor_of(name)) and name == f"{vendor.name}/{settings.model}":
+        listed = find_listed(name)  # a vendor's model has its price behind a proxy too
     if listed is None and settings.price_input is None and not settings.price_output:
         return None
     return Price(listed, settings)

@@ -27,6 +27,7 @@ from meshnode.models.responses.upstream_errors import (
 from meshnode.recovery import Category, category_of_status
 
 VERDICT = "x-meshnode-verdict"
+UNLISTED_MODEL = "unlisted_model"  # the `reason` of a budget's error for a name that may be mistyped
 
 Blame: TypeAlias = Literal["request", "endpoint", "account"]
 

@@ -5,7 +5,7 @@ GET    /detached-runs                          all statuses, newest first
 GET    /detached-runs/RUN                      one status
 GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"};
                                                before an optimization's error, {"best"} has its best state
-POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget_usd": USD, "retry_failed": true}
+POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget_usd": USD, "retry_failed": true, "prices": {…}}
 POST   /detached-runs/RUN/delete               delete all copies
 """
 
@@ -57,6 +57,7 @@ class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
     budget_usd: float | None = None
     budget: float | None = None
     retry_failed: bool = False
+    prices: dict[str, tuple[float, float]] | None = None
 
 
 async def list_runs(request: Request) -> Response:
@@ -114,8 +115,8 @@ async def control_run(request: Request) -> Response:
         case "pause":
             await run.pause()
         case "resume":
-            content = await read_body(request, 1024) or b"{}"
-            body = decode_body(content, _ResumeBody, expected="{budget_usd, retry_failed}, or nothing")
+            content = await read_body(request, 32 << 10) or b"{}"
+            body = decode_body(content, _ResumeBody, expected="{budget_usd, retry_failed, prices}, or nothing")
             await run.resume(**msgspec.structs.asdict(body))
         case other:
             raise UnknownMethod(f"a run has no action {other!r}; use cancel, pause, resume or delete")
