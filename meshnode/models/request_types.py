@@ -114,6 +114,11 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
         return fields_of(self.body)
 
     @property
+    def may_lower_output(self) -> bool:
+        """Whether its output limit may be lowered to fit a budget. Only a job can pause instead of getting less."""
+        return self.is_job
+
+    @property
     def options(self) -> bytes:
         """The body, possibly without its bulky `system`, `messages` and `input`, for decoding the other fields."""
         if len(self.body) > _SMALL_BODY_BYTES:

@@ -58,6 +58,11 @@ class NamedCall(Call, frozen=True, kw_only=True, dict=True):
     lacks_key: bool = False
 
     @property
+    def may_lower_output(self) -> bool:
+        """Whether its output limit may be lowered to fit a budget."""
+        return self.is_job and not self.is_signed
+
+    @property
     def origin_url(self) -> str:
         """The server's scheme, host and port."""
         parts = urlsplit(self.url)

@@ -17,6 +17,7 @@ from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.output_limit import is_cut_short, least_output, read_whole, with_output_limit
 from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import RequestProfile, profile_of
@@ -35,6 +36,8 @@ log = structlog.get_logger("meshnode.models")
 
 LEASE_WAIT_S = 1.0
 MAX_SUPPLIED_PRICES = 16
+#: The part of a budget's remainder that a lowered request reserves, so that it still fits after waiting for its turn.
+USABLE_SHARE = 31 / 32
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
@@ -78,6 +81,15 @@ def with_limits(
     return _LimitedBackend(backend, name, settings, limits, spending, throttle, unpriced).answer
 
 
+class _Lowered(msgspec.Struct):
+    """A request whose output limit was lowered to `tokens` for the budget of `account`. worst_case: the original's."""
+
+    call: Call
+    tokens: int
+    account: str
+    worst_case: int
+
+
 class _Admission(msgspec.Struct):
     """The resources held by a request under a limit."""
 
@@ -86,6 +98,7 @@ class _Admission(msgspec.Struct):
     risk: Risk = "none"
     estimate: int = 0  # the reservation without the learned excess
     slot: str | None = None  # the account in which it holds a slot for unbounded requests
+    lowered: _Lowered | None = None
 
 
 class _LimitedBackend:
@@ -129,6 +142,8 @@ class _LimitedBackend:
             return self._unknown_price_error(call)
         except InvalidInput as error:
             return _limit_error(str(error))
+        if admission is not None and admission.lowered is not None:
+            return await self._send_lowered(admission.lowered, admission)
         request = self._send(call, admission)
         if not self._is_paid:  # aborting it frees its server, and there is no cost to learn
             return await request
@@ -154,6 +169,19 @@ class _LimitedBackend:
         ):
             message = f"{hint} If the name is right, {message}"
         return _limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
+
+    async def _send_lowered(self, lowered: _Lowered, admission: _Admission) -> Answer:
+        """Withhold the response until it is known to be complete, so that no caller or cache gets a truncated one."""
+        call = lowered.call
+        response = await self._limits.abandoned.shield(self._send(call, admission), is_stream=call.stream)
+        whole = await read_whole(response)
+        if not is_cut_short(response, lowered.tokens):
+            return whole
+        # A paused job resumes once the budget has this much room, which must be worth paying for the request again.
+        need = Charge([lowered.account], 0)
+        need.run, need.money = call.origin.run, min(lowered.worst_case, 2 * admission.charge.money)
+        error = self._limits.cut_short(lowered.account, need, lowered.tokens)
+        return _limit_error(str(error), reason=error.code, run_id=error.run_id)
 
     async def _send(self, call: Call, admission: _Admission | None) -> Answer:
         try:
@@ -181,7 +209,46 @@ class _LimitedBackend:
         limited = await self._limits.rules((self._server, *accounts_of(call)), is_paid=self._is_paid)
         if not limited:
             return None
-        profile = profile_of(call)
+        profile, budgets = profile_of(call), [one for one in limited if one[1].money]
+        if not (budgets and self._is_paid and call.may_lower_output) or profile.is_background:
+            return await self._enter(call, profile, limited)
+        ceiling = None
+        while True:
+            lowered = self._lower(call, profile, budgets, ceiling)
+            sent = call if lowered is None else lowered.call
+            try:
+                admission = await self._enter(sent, profile if lowered is None else profile_of(sent), limited)
+            except BudgetUsedUp:  # others have spent meanwhile, or hold a part of the budget
+                if lowered is None and ceiling is not None:
+                    raise
+                tried = lowered.tokens if lowered else self._estimator.longest_output(profile) // profile.choices
+                if tried <= least_output(call):
+                    raise
+                ceiling = int(tried * USABLE_SHARE)
+            else:
+                admission.lowered = lowered
+                return admission
+
+    def _lower(
+        self, call: Call, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]], ceiling: int | None
+    ) -> _Lowered | None:
+        """Fit a request's output limit to the budgets and a ceiling. None if it fits already, or cannot be lowered."""
+        reservations, listed = self._reservations, self._price and self._price.listed
+        assert reservations is not None, "only a priced request is lowered"
+        left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
+        left -= reservations.excess(clock(), reservations.risk(profile))
+        if (worst_case := reservations.estimate(profile)) <= left and ceiling is None:
+            return None
+        tokens = reservations.affordable_output(profile, int(left * USABLE_SHARE))
+        tokens = max(least_output(call), tokens if ceiling is None else min(tokens, ceiling))
+        if tokens * profile.choices >= self._estimator.longest_output(profile):
+            return None
+        changed = with_output_limit(
+            call, tokens, is_openai=listed is not None and listed.provider in ("openai", "azure")
+        )
+        return _Lowered(changed, tokens, account, worst_case) if profile_of(changed).max_output == tokens else None
+
+    async def _enter(self, call: Call, profile: RequestProfile, limited: Sequence[tuple[str, Rules]]) -> _Admission:
         tokens, least = self._estimator.rate_tokens(clock(), profile)
         admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
         admission.charge.run = call.origin.run

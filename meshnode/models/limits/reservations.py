@@ -7,8 +7,11 @@ the budget, so these start slowly: one at a time, plus one for each response tha
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import Counter
 from typing import Literal, TypeAlias
+
+from msgspec.structs import replace
 
 from meshnode.models.limits.prices import Price
 from meshnode.models.limits.request_profile import RequestProfile
@@ -46,6 +49,11 @@ class Reservations:
     def estimate(self, profile: RequestProfile) -> int:
         """Return the highest cost that the request itself indicates."""
         return self._cost(profile, self._prompt(profile), self._estimator.longest_output(profile))
+
+    def affordable_output(self, profile: RequestProfile, money: int) -> int:
+        """Return the highest output limit, up to the request's own, whose estimate is within an amount; -1 if none."""
+        limits = range(self._estimator.longest_output(profile) // profile.choices + 1)
+        return bisect_right(limits, money, key=lambda limit: self.estimate(replace(profile, max_output=limit))) - 1
 
     def excess(self, now_s: float, risk: Risk) -> int:
         """Return the amount by which similar requests have recently exceeded their estimate."""

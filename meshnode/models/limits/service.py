@@ -495,13 +495,21 @@ class LimitService:
             return f"a leader to grant quota ({problem})"
         return f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
 
-    def _used_up(self, account: str, charge: Charge) -> BudgetUsedUp:
+    def cut_short(self, account: str, charge: Charge, tokens: int) -> BudgetUsedUp:
+        """Return the error for a response that needed more than the output tokens which a budget covered."""
+        return self._used_up(
+            account, charge, f"the response needs more than the {tokens:,} output tokens that were left"
+        )
+
+    def _used_up(self, account: str, charge: Charge, detail: str = "") -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
         scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
         self._refusals.add(charge.run, account, charge.money)
         budget, remedy = format_limit(rules, "money"), "raise it"
         message = f"the budget of {name_of(account)} is used up ({budget})"
-        if self._shares is not None and (left := self._shares.left(account)):
+        if detail:
+            message += f": {detail}"
+        elif self._shares is not None and (left := self._shares.left(account)):
             message = (
                 f"the budget of {name_of(account)} is used up for this call ({budget}): it might cost "
                 f"{dollars(charge.money / NANO)}, more than the {dollars(left / NANO)} that is left"

@@ -1,0 +1,83 @@
+"""Lowers a request's output limit in any API format, and recognizes a response that the limit has cut short."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.models.json_bodies import with_fields
+from meshnode.models.request_types import Answer, Call
+
+MIN_OUTPUT_TOKENS = 16  # the Responses API rejects less
+
+_FLAT = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+_NESTED = {
+    "generationConfig": "maxOutputTokens",
+    "inferenceConfig": "maxTokens",
+    "options": "num_predict",
+    "parameters": "max_new_tokens",
+}
+# Quotes in generated text are escaped, so they do not match.
+_REASON = re.compile(rb'"(?:finish_?|stop_?|done_|completion)?[rR]eason"\s*:\s*"(\w+)"')
+_AT_LIMIT = frozenset({b"length", b"max_tokens", b"max_output_tokens"})
+_THINKING_BUDGET = re.compile(rb'"budget_tokens"\s*:\s*(\d{1,9})')
+_ABOUT_LIMIT = re.compile(rb"max_?(?:completion_|output_?|new_)?tokens", re.I)
+
+
+def least_output(call: Call) -> int:
+    """Return the lowest output limit that a server accepts. Anthropic's must exceed the budget for thinking."""
+    thinking = _THINKING_BUDGET.search(call.options)
+    return MIN_OUTPUT_TOKENS + (int(thinking[1]) if thinking else 0)
+
+
+def with_output_limit(call: Call, tokens: int, *, is_openai: bool) -> Call:
+    """Return the request with a lower output limit. It gains one only in a format that is known to have the field.
+
+    is_openai: its model takes `max_completion_tokens`, and may reject `max_tokens`.
+    """
+    changes: dict[str, Any] = {}
+    for name in _FLAT:
+        if isinstance(limit := _decoded(call, name), int | float):
+            changes[name] = int(min(limit, tokens)) if limit > 0 else tokens
+    for name, inner in _NESTED.items():
+        if isinstance(outer := _decoded(call, name), dict) and outer.get(inner) is not None:
+            changes[name] = {**outer, inner: tokens}
+    if not changes:
+        if call.form == "gemini" and "generation_config" not in call.fields:
+            changes["generationConfig"] = {**(_decoded(call, "generationConfig") or {}), "maxOutputTokens": tokens}
+        elif call.form == "responses":
+            changes["max_output_tokens"] = tokens
+        elif call.form == "chat":
+            changes["max_completion_tokens" if is_openai else "max_tokens"] = tokens
+    return msgspec.structs.replace(call, body=with_fields(call.body, changes))
+
+
+def is_cut_short(response: Answer, tokens: int) -> bool:
+    """Return whether a response that has been read has ended at an output limit, or rejects that limit."""
+    body = response.body or b""
+    if response.status >= 400:
+        return response.status in (400, 422) and _ABOUT_LIMIT.search(body) is not None
+    if reasons := _REASON.findall(body):
+        return any(reason.lower() in _AT_LIMIT for reason in reasons)
+    return response.usage is not None and response.usage.completion >= tokens
+
+
+async def read_whole(response: Answer) -> Answer:
+    """Read a response into its `body`, and return it in its original form: a stream is then one piece."""
+    if response.body is not None:
+        return response
+    try:
+        whole = Answer(response.status, await response.read(), usage=response.usage)
+    finally:
+        await response.aclose()
+    return Answer(response.status, chunks=whole.chunks, headers=response.headers, endpoint=response.endpoint)
+
+
+def _decoded(call: Call, name: str) -> Any:
+    try:
+        return msgspec.json.decode(call.fields.get(name, b"null"))
+    except UNDECODABLE:
+        return None
