@@ -20,7 +20,7 @@ from meshnode.jobs.startup._meshnode_redirect import is_loopback
 from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import UNMETERED, Answer, Call, with_changes
-from meshnode.models.responses.verdicts import Verdict, verdict_of
+from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of
 from meshnode.models.service import Models
 
 FIRST_PAUSE_S = 1.0
@@ -137,6 +137,7 @@ class Sender:
         """Tell a vendor's refusal of a model that has never answered from an outage of the account."""
         verdict = verdict_of(failure)
         if verdict is Verdict.MISSING or (verdict is Verdict.KEY_REJECTED and failure.status == 403):
+            failure.headers = {**failure.headers, VERDICT: Verdict.MISSING.value}  # or the gateway would send a 502
             return Remedy.DELIVER
         return Remedy.WAIT if self._probe_for(call, failure) is None else Remedy.PROBE
 

@@ -160,7 +160,7 @@ async def test_the_budget_interrupts_the_job_and_the_script_sees_no_error(job: J
     assert len(await job.rows()) == len(statuses)
 
 
-async def test_a_budget_without_a_price_fails_the_job(job: Job) -> None:
+async def test_a_budget_without_a_price_interrupts_the_job(job: Job) -> None:
     await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
     async with job.attempt() as gateway:
         request = asyncio.create_task(chat(gateway, model="unpriced"))
@@ -290,3 +290,26 @@ async def test_a_vendors_host_is_waited_for_even_before_a_models_first_request(j
         await until(lambda: gateway.waiting)
         await nodes.start("c", role="client", providers=["openai"])
         assert (await request).status_code == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "error"),
+    [
+        (403, {"message": "Project `p` does not have access to model `gpt-4.1`", "code": "model_not_found"}),
+        (403, {"message": "Your API key does not have permission to use the specified resource."}),
+        (429, {"message": "no quota", "code": "insufficient_quota"}),
+    ],
+)
+async def test_the_refusal_of_one_model_reaches_the_script(job: Job, nodes, monkeypatch, status, error) -> None:
+    async def picky(request, write):
+        await (whole(status, {"error": error}) if b"gpt-4.1" in request.body else sample)(request, write)
+
+    job.server.answer_by(picky)
+    monkeypatch.setenv("OPENAI_API_KEY", "made-up-vendor-key")
+    monkeypatch.setenv("OPENAI_BASE_URL", job.server.base)
+    await nodes.start("b", role="client", providers=["openai"])
+    await until(lambda: any(offer.model == "openai/*" for _, offer in job.node.models.offers()))
+    async with job.attempt() as gateway:
+        assert (await chat(gateway, model="gpt-4o")).status_code == 200
+        assert (await chat(gateway, model="gpt-4.1")).status_code == status

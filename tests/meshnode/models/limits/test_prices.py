@@ -10,6 +10,7 @@ import pytest
 
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.vendors import VENDORS
 from meshnode.models.limits.prices import price_of
 from meshnode.models.responses.token_usage import usage_in
 
@@ -80,3 +81,21 @@ def test_supplement_prices_models_that_the_list_lacks() -> None:
 @pytest.mark.parametrize("counters", [[], "many", {}, {"prompt_tokens": -5}, {"input_tokens": "7", "iterations": 3}])
 def test_malformed_usage_counts_as_missing(counters: Any) -> None:
     assert usage_in(json.dumps({"usage": counters}).encode()) is None
+
+
+@pytest.mark.parametrize("base", [None, "http://proxy.example/v1"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "deepseek/deepseek-chat",
+        "groq/llama-3.3-70b-versatile",
+        "openrouter/meta-llama/llama-3.3-70b-instruct",
+        "together_ai/meta-llama/Llama-3.3-70B-Instruct-Turbo",
+        "xai/grok-3",
+    ],
+)
+def test_each_vendor_has_its_prices(name: str, base: str | None) -> None:
+    vendor, _, model = name.partition("/")
+    price = price_of(name, ModelSettings(model=model, base=base or VENDORS[vendor].compatible_base))
+    assert price is not None
+    assert price.output > 0
