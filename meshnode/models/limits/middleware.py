@@ -167,7 +167,7 @@ class _LimitedBackend:
         if hint := spelling_hint(
             name if is_vendors or self._unpriced else self._settings.model or name, self._settings.base
         ):
-            message = f"{hint} If the name is right, {message}"
+            message = f"{hint} If the name is right: {message}"
         return _limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
 
     async def _send_lowered(self, lowered: _Lowered, admission: _Admission) -> Answer:
@@ -209,7 +209,9 @@ class _LimitedBackend:
         limited = await self._limits.rules((self._server, *accounts_of(call)), is_paid=self._is_paid)
         if not limited:
             return None
-        profile, budgets = profile_of(call), [one for one in limited if one[1].money]
+        # A script handles the error of a budget that it has set itself, so that one lowers no limit.
+        inner_run = call.origin.inner_run if call.origin.inner_run != call.origin.run else ""
+        profile, budgets = profile_of(call), [one for one in limited if one[1].money and one[0] != f"run {inner_run}"]
         if not (budgets and self._is_paid and call.may_lower_output) or profile.is_background:
             return await self._enter(call, profile, limited)
         ceiling = None
@@ -218,8 +220,8 @@ class _LimitedBackend:
             sent = call if lowered is None else lowered.call
             try:
                 admission = await self._enter(sent, profile if lowered is None else profile_of(sent), limited)
-            except BudgetUsedUp:  # others have spent meanwhile, or hold a part of the budget
-                if lowered is None and ceiling is not None:
+            except BudgetUsedUp as error:  # others have spent meanwhile, or hold a part of the budget
+                if (lowered is None and ceiling is not None) or (inner_run and error.run_id == inner_run):
                     raise
                 tried = lowered.tokens if lowered else self._estimator.longest_output(profile) // profile.choices
                 if tried <= least_output(call):

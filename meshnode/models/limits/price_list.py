@@ -102,6 +102,7 @@ def spelling_hint(model: str, base: str | None = None) -> str:
     name, lead = (rest, f"{prefix}/") if is_prefixed else (model, "")
     wanted = [_PREFIXES.get(prefix, prefix)] if is_prefixed else _providers_at(base) or _PROPRIETARY
     known = {info.id for one in get_snapshot().providers if one.id in wanted for info in one.models}
+    known = {one for one in known if one.startswith("ft:") == name.startswith("ft:")}  # fine-tuned models
     nearest = [] if name in known else get_close_matches(name[:200], known, n=3, cutoff=0.8)
     names = " or ".join(repr(lead + one) for one in nearest)
     return f"no listed model is named {model!r}; did you mean {names}?" if nearest else ""
