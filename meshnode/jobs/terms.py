@@ -58,7 +58,7 @@ class JobTerms:
 def checked_prices(prices: Prices) -> dict[str, tuple[float, float]]:
     """Return prices in their stored form. Raises InvalidInput."""
     try:
-        return msgspec.convert(prices, _CheckedPrices)  # type: ignore[no-any-return] # an annotated alias
+        return msgspec.convert(prices, _CheckedPrices)
     except msgspec.ValidationError:
         raise InvalidInput(
             "prices: give up to 64 models, each with its USD per million input and output tokens, from 0 to a million"

@@ -235,7 +235,7 @@ class _LimitedBackend:
         self, call: Call, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]], ceiling: int | None
     ) -> _Lowered | None:
         """Fit a request's output limit to the budgets and a ceiling. None if it fits already, or cannot be lowered."""
-        reservations, listed = self._reservations, self._price and self._price.listed
+        reservations, listed = self._reservations, None if self._price is None else self._price.listed
         assert reservations is not None, "only a priced request is lowered"
         left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
         left -= reservations.excess(clock(), reservations.risk(profile))
