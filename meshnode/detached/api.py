@@ -9,8 +9,10 @@ from functools import partial
 from typing import Any, Unpack
 
 import msgspec
+import structlog
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
+from meshnode.core.audit import current_actor, current_user
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
@@ -41,8 +43,10 @@ from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult, best_state
 from meshnode.optimization.search_space import Trial
 from meshnode.storage.copies import Delta, Section
-from meshnode.storage.runs import LAST, Finished
+from meshnode.storage.runs import LAST, Finished, user_in
 from meshnode.storage.trial_rows import TrialRows, best_trial
+
+log = structlog.get_logger("meshnode.detached")
 
 WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0
@@ -89,10 +93,16 @@ class DetachedRuns:
             return await self.submitted(await submit(program, examples, options), kind)
 
     async def get(self, run: str) -> RunHandle:
-        """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader."""
-        records = await self._records()
-        for record in records:
+        """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader.
+
+        "last" is the caller's own newest run, or else anybody's.
+        """
+        records, user = await self._records(), current_user()
+        own = [one for one in records if user_in(one.spec.by) == user] if run == LAST and user else []
+        for record in own or records:
             if run and run in (record.run_id, record.spec.name, LAST):
+                if run == LAST and not own and record.spec.by and current_actor().name.startswith("unix:"):
+                    log.warning(f"you have no run, so 'last' is run {record.run_id} of {record.spec.by}")
                 return self._handle(record.run_id, record.spec.kind)
         await self._mesh.state.synced()
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
@@ -231,23 +241,33 @@ class RunHandle:
         await self._control("pause")
 
     async def resume(
-        self, *, budget_usd: float | None = None, retry_failed: bool = False, budget: float | None = None
+        self,
+        *,
+        budget_usd: float | None = None,
+        retry_failed: bool = False,
+        budget: float | None = None,
+        prices: Mapping[str, tuple[float, float]] | None = None,
     ) -> None:
         """Continue a paused or failed run.
 
         budget_usd: a new total, including what is spent. budget: an alias of it. retry_failed: rerun failed rows, even
-        if the run is done.
+        if the run is done. prices: for a job, dollars per million input and output tokens of models that have no price.
         """
         budget = resolve_budget_alias("budget_usd", budget_usd, budget)
         if budget is not None:
             budget_limit(self.id, budget := float(budget))
         if retry_failed and self._record().spec.kind != EVALUATION:
             raise InvalidInput("retry_failed applies only to an evaluation; leave it out")
+        if prices:
+            await self._add_prices(prices)
         await self._control("retry" if retry_failed else "resume", budget)
 
     async def delete(self) -> None:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
         await self._control("delete")
+
+    async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
+        raise InvalidInput(f"only a job takes prices; set price_input and price_output in [models.{min(prices)}]")
 
     async def _wait_until_inactive(self, timeout_s: float | None) -> RunRecord:
         changed = asyncio.Event()

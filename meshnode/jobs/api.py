@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Unpack
 
 import msgspec
+import structlog
 
 from consensus.machines.runs import ACTIVE, Action, Copy, RunRecord, RunSpec
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.audit import audit
+from meshnode.core.audit import audit, current_actor
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
@@ -37,12 +38,15 @@ from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
+from meshnode.jobs.terms import Prices, checked_prices, prices_part, write_prices
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import NAME, Run, new_run, resolve_run
+
+log = structlog.get_logger("meshnode.jobs")
 
 FOLLOW_S = 0.1
 RESTART_S = 5.0
@@ -80,6 +84,19 @@ class JobHandle(RunHandle):
     async def may_write(self) -> bool:
         """Return whether more output or files may come: the job is active, or has not finished stopping."""
         return self.status in ACTIVE or await self._is_stopping()
+
+    async def _add_prices(self, prices: Prices) -> None:
+        await self._mesh.state.barrier("linearizable")
+        if self.status not in ("paused", "failed"):
+            raise InvalidInput(f"job {self.id} is {self.status}; only a paused or failed job takes new prices")
+        await write_prices(self._mesh, self._record(), await self.stored.prices() | checked_prices(prices))
+
+    async def _not_done_error(self, record: RunRecord) -> MeshError:
+        if record.status == "paused" and record.reason and (await self.stored.state()).progress.needs_user:
+            return MeshError(
+                f"run {self.id} is paused: {record.reason}; continue with `meshnode runs resume {self.id}`"
+            )
+        return await super()._not_done_error(record)
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
         is_restart = budget is not None and self.status == "running" and (await self.stored.state()).is_running
@@ -124,6 +141,10 @@ class Jobs:
         if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
             raise Unreachable(f"{no_host(request.tags)}, or add --here")
         run, reused = await self._new_run(request)
+        earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
+        is_from_python = current_actor().name.startswith("unix:")  # the command line has its own warning
+        if is_from_python and earlier is not None and earlier.budget and request.budget_usd is None:
+            log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
         spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
         deltas = _deltas(run, request, content, reused, keys)
         await self._detached.submitter.commit(
@@ -279,6 +300,8 @@ async def _deltas(
     spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
     described = {parts.SPEC: spec, parts.STATE: JobState(), parts.PROJECT: request.project}
     yield Delta(parts=[json_part(number, value) for number, value in described.items()])
+    if prices := ({} if reused is None else await reused.prices()) | request.prices:
+        yield Delta(parts=[prices_part(prices)])
     missing = request.project.size
     async for part in chunk_parts(parts.PROJECT_CHUNKS, content):
         if (missing := missing - len(part.data)) < 0:

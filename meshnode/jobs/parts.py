@@ -10,13 +10,14 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from meshnode.evaluation.request_rows import KIND as JOB
-from meshnode.jobs.attempt import ReplayReport
+from meshnode.jobs.attempt import AttemptProgress, JobTotals, ReplayReport
 from meshnode.storage.copies import Part
 
 KIND = JOB
 
 STATE, SPEC, SECRETS, PROJECT, FILES = range(5)  # PROJECT and FILES are lists of files
 VERSIONS = 100  # the packages of the first attempt
+# 150 has the prices; see `terms`
 CHOICE_PAGES = 200  # see `replay.notes`
 LOG_PAGES = 1_000
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
@@ -62,6 +63,8 @@ class JobState(msgspec.Struct, kw_only=True):
     seconds: float = 0.0
     log_bytes: int = 0
     replay: ReplayReport = msgspec.field(default_factory=ReplayReport)
+    totals: JobTotals = msgspec.field(default_factory=JobTotals)
+    progress: AttemptProgress = msgspec.field(default_factory=AttemptProgress)
 
 
 def json_part(number: int, value: object) -> Part:

@@ -90,6 +90,8 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     cache_control: the client's `Cache-Control` header.
     may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
     is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
+    is_job: it has the terms of the job that sends it; see `meshnode.jobs.terms`.
+    price: dollars per million input and output tokens, which apply only if its endpoint knows no price.
     """
 
     model: str
@@ -103,11 +105,18 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     cache_control: str = ""
     may_wait: bool = True
     is_local: bool = False
+    is_job: bool = False
+    price: tuple[float, float] | None = None
 
     @cached_property
     def fields(self) -> Mapping[str, msgspec.Raw]:
         """The body's top-level fields, undecoded. Use these rather than parse the body again. Raises InvalidInput."""
         return fields_of(self.body)
+
+    @property
+    def may_lower_output(self) -> bool:
+        """Whether its output limit may be lowered to fit a budget. Only a job can pause instead of getting less."""
+        return self.is_job
 
     @property
     def options(self) -> bytes:

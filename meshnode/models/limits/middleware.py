@@ -11,11 +11,14 @@ import structlog
 
 from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.vendors import vendor_of
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
 from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.output_limit import is_cut_short, least_output, read_whole, with_output_limit
+from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import RequestProfile, profile_of
 from meshnode.models.limits.reservations import Reservations, Risk
@@ -26,11 +29,15 @@ from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.responses.upstream_errors import SHOULD_RETRY
+from meshnode.models.responses.verdicts import UNLISTED_MODEL
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 log = structlog.get_logger("meshnode.models")
 
 LEASE_WAIT_S = 1.0
+MAX_SUPPLIED_PRICES = 16
+#: The part of a budget's remainder that a lowered request reserves, so that it still fits after waiting for its turn.
+USABLE_SHARE = 31 / 32
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
@@ -45,6 +52,15 @@ def warn_without_price(name: str, settings: ModelSettings) -> None:
 
 def _unpriced(name: str) -> str:
     return f"a budget applies but the price of {name} is unknown: set price_input and price_output in [models.{name}]"
+
+
+def price_advice(name: str) -> str:
+    """Return how a job's user supplies a model's price."""
+    return f"give `submit` or `runs resume` its USD per million tokens with --price {name}=INPUT,OUTPUT"
+
+
+class _UnknownPrice(InvalidInput):
+    """A budget applies to a model without a price."""
 
 
 def with_limits(
@@ -65,6 +81,15 @@ def with_limits(
     return _LimitedBackend(backend, name, settings, limits, spending, throttle, unpriced).answer
 
 
+class _Lowered(msgspec.Struct):
+    """A request whose output limit was lowered to `tokens` for the budget of `account`. worst_case: the original's."""
+
+    call: Call
+    tokens: int
+    account: str
+    worst_case: int
+
+
 class _Admission(msgspec.Struct):
     """The resources held by a request under a limit."""
 
@@ -73,6 +98,7 @@ class _Admission(msgspec.Struct):
     risk: Risk = "none"
     estimate: int = 0  # the reservation without the learned excess
     slot: str | None = None  # the account in which it holds a slot for unbounded requests
+    lowered: _Lowered | None = None
 
 
 class _LimitedBackend:
@@ -89,6 +115,8 @@ class _LimitedBackend:
         unpriced: str | None,
     ) -> None:
         self._unpriced = unpriced
+        self._settings = settings
+        self._by_price: dict[tuple[float, float], _LimitedBackend] = {}
         self._throttle = throttle
         self._backend = backend
         self._name = name
@@ -104,16 +132,56 @@ class _LimitedBackend:
 
     async def answer(self, call: Call) -> Answer:
         """Admit, send and settle a request."""
+        if self._price is None and call.price is not None:
+            return await self._at_price(call.price).answer(call)
         try:
             admission = None if self._limits.is_open else await self._admit(call)
         except BudgetUsedUp as error:
             return _limit_error(str(error), reason=error.code, run_id=error.run_id)
+        except _UnknownPrice:
+            return self._unknown_price_error(call)
         except InvalidInput as error:
             return _limit_error(str(error))
+        if admission is not None and admission.lowered is not None:
+            return await self._send_lowered(admission.lowered, admission)
         request = self._send(call, admission)
         if not self._is_paid:  # aborting it frees its server, and there is no cost to learn
             return await request
         return await self._limits.abandoned.shield(request, is_stream=call.stream)
+
+    def _at_price(self, price: tuple[float, float]) -> _LimitedBackend:
+        """Return this endpoint's accounting at the price that a job has supplied."""
+        if price not in self._by_price:
+            if len(self._by_price) >= MAX_SUPPLIED_PRICES:
+                del self._by_price[next(iter(self._by_price))]
+            settings = msgspec.structs.replace(self._settings, price_input=price[0], price_output=price[1])
+            self._by_price[price] = _LimitedBackend(
+                self._backend, self._name, settings, self._limits, self._spending, self._throttle, None
+            )
+        return self._by_price[price]
+
+    def _unknown_price_error(self, call: Call) -> Answer:
+        name, is_vendors = self._name, vendor_of(self._name) is not None
+        for_job = f"a budget applies but the price of {name} is unknown: {price_advice(name)}"
+        message = self._unpriced or (for_job if call.is_job else _unpriced(name))
+        if hint := spelling_hint(
+            name if is_vendors or self._unpriced else self._settings.model or name, self._settings.base
+        ):
+            message = f"{hint} If the name is right: {message}"
+        return _limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
+
+    async def _send_lowered(self, lowered: _Lowered, admission: _Admission) -> Answer:
+        """Withhold the response until it is known to be complete, so that no caller or cache gets a truncated one."""
+        call = lowered.call
+        response = await self._limits.abandoned.shield(self._send(call, admission), is_stream=call.stream)
+        whole = await read_whole(response)
+        if not is_cut_short(response, lowered.tokens):
+            return whole
+        # A paused job resumes once the budget has this much room, which must be worth paying for the request again.
+        need = Charge([lowered.account], 0)
+        need.run, need.money = call.origin.run, min(lowered.worst_case, 2 * admission.charge.money)
+        error = self._limits.cut_short(lowered.account, need, lowered.tokens)
+        return _limit_error(str(error), reason=error.code, run_id=error.run_id)
 
     async def _send(self, call: Call, admission: _Admission | None) -> Answer:
         try:
@@ -141,7 +209,48 @@ class _LimitedBackend:
         limited = await self._limits.rules((self._server, *accounts_of(call)), is_paid=self._is_paid)
         if not limited:
             return None
-        profile = profile_of(call)
+        # A script handles the error of a budget that it has set itself, so that one lowers no limit.
+        inner_run = call.origin.inner_run if call.origin.inner_run != call.origin.run else ""
+        profile, budgets = profile_of(call), [one for one in limited if one[1].money and one[0] != f"run {inner_run}"]
+        if not (budgets and self._is_paid and call.may_lower_output) or profile.is_background:
+            return await self._enter(call, profile, limited)
+        ceiling = None
+        while True:
+            lowered = self._lower(call, profile, budgets, ceiling)
+            sent = call if lowered is None else lowered.call
+            try:
+                admission = await self._enter(sent, profile if lowered is None else profile_of(sent), limited)
+            except BudgetUsedUp as error:  # others have spent meanwhile, or hold a part of the budget
+                if (lowered is None and ceiling is not None) or (inner_run and error.run_id == inner_run):
+                    raise
+                tried = lowered.tokens if lowered else self._estimator.longest_output(profile) // profile.choices
+                if tried <= least_output(call):
+                    raise
+                ceiling = int(tried * USABLE_SHARE)
+            else:
+                admission.lowered = lowered
+                return admission
+
+    def _lower(
+        self, call: Call, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]], ceiling: int | None
+    ) -> _Lowered | None:
+        """Fit a request's output limit to the budgets and a ceiling. None if it fits already, or cannot be lowered."""
+        reservations, listed = self._reservations, None if self._price is None else self._price.listed
+        assert reservations is not None, "only a priced request is lowered"
+        left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
+        left -= reservations.excess(clock(), reservations.risk(profile))
+        if (worst_case := reservations.estimate(profile)) <= left and ceiling is None:
+            return None
+        tokens = reservations.affordable_output(profile, int(left * USABLE_SHARE))
+        tokens = max(least_output(call), tokens if ceiling is None else min(tokens, ceiling))
+        if tokens * profile.choices >= self._estimator.longest_output(profile):
+            return None
+        changed = with_output_limit(
+            call, tokens, is_openai=listed is not None and listed.provider in ("openai", "azure")
+        )
+        return _Lowered(changed, tokens, account, worst_case) if profile_of(changed).max_output == tokens else None
+
+    async def _enter(self, call: Call, profile: RequestProfile, limited: Sequence[tuple[str, Rules]]) -> _Admission:
         tokens, least = self._estimator.rate_tokens(clock(), profile)
         admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
         admission.charge.run = call.origin.run
@@ -187,7 +296,7 @@ class _LimitedBackend:
             return None
         reservations, profile = self._reservations, admission.profile
         if reservations is None:
-            raise InvalidInput(self._unpriced or _unpriced(self._name))
+            raise _UnknownPrice(self._name)
         if (risk := reservations.risk(profile)) != "none" and self._is_paid:
             left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
             if not reservations.try_acquire(account, risk, profile, left):
