@@ -15,7 +15,7 @@ from consensus.machines.runs import ClaimRun, Copy, RunRecord, SetCopies
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import WriteCopy
 from meshnode.detached.placement import Placement
-from meshnode.errors import MeshError, StorageError
+from meshnode.errors import InvalidInput, MeshError, StorageError
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import Delta, Section, fence_of
 from meshnode.storage.runs import REUSED_ROWS
@@ -41,6 +41,7 @@ class CopyWriter:
     def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, claimed: RunRecord) -> None:
         self.store = store
         self.is_handed_over = False
+        self.is_lost = False  # the record has a later epoch
         self._mesh = mesh
         self._placement = placement
         self._run_id, self._epoch = claimed.run_id, claimed.epoch
@@ -156,5 +157,6 @@ class CopyWriter:
             self.close()
             raise
         except MeshError as error:
+            self.is_lost |= isinstance(error, InvalidInput)
             self._failure = f"cannot confirm the ownership of run {self._run_id}: {error}"
             raise StorageError(self._failure) from None

@@ -60,12 +60,14 @@ RESUMES = "; the run resumes by itself once that budget has room"
 
 #: Runs the engine to the end, writing through the writer and updating the progress.
 Execute: TypeAlias = Callable[[RunRecord, CopyWriter, LiveProgress], Coroutine[Any, Any, None]]
+Amend: TypeAlias = Callable[[CopyWriter], Coroutine[Any, Any, None]]
 Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
 
 
 @dataclass
 class _Owned:
     epoch: int
+    writer: CopyWriter
     progress: LiveProgress
     wind_down: WindDown
     is_executing: bool
@@ -79,6 +81,7 @@ class _Owned:
     def follow(self, record: RunRecord) -> None:
         """Stop executing if the record says so."""
         if record.epoch > self.epoch or record.status == "deleted":
+            self.writer.is_lost = True
             self.stop(0.0)
         elif record.epoch == self.epoch and record.status != "running":
             self.stop(CANCEL_GRACE_S if record.status == "cancelled" else PAUSE_GRACE_S)
@@ -136,6 +139,20 @@ class RunOwnership:
     def claim(self, record: RunRecord) -> None:
         """Start to become the owner of an inactive run, and to update its copies."""
         self._start(record, self._own)
+
+    async def amend(self, record: RunRecord, write: Amend) -> bool:
+        """Claim an inactive run in order to write to it, and return whether that has succeeded."""
+        is_written = False
+
+        async def write_once(writer: CopyWriter) -> None:
+            nonlocal is_written
+            await write(writer)
+            is_written = True
+
+        self._start(record, lambda seen: self._own(seen, write_once))
+        if (task := self._tasks.get(record.run_id)) is not None:
+            await asyncio.wait([task], timeout=LOST_S)
+        return is_written
 
     def drain(self) -> None:
         """Claim no more runs, and give up each owned one once its rows in flight have finished."""
@@ -225,7 +242,7 @@ class RunOwnership:
         if not self._is_closed:
             await self._own(record)
 
-    async def _own(self, seen: RunRecord) -> None:
+    async def _own(self, seen: RunRecord, amend: Amend | None = None) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""
         await self._store.read(seen.run_id, "history")  # do not claim with a broken store
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
@@ -233,7 +250,7 @@ class RunOwnership:
         assert isinstance(record, RunRecord)
         writer = CopyWriter(self._mesh, self._store, self._placement.of(record), record)
         progress, is_running = LiveProgress(record.done, record.score), record.status == "running"
-        owned = self._owned[record.run_id] = _Owned(record.epoch, progress, WindDown(record.run_id), is_running)
+        owned = self._owned[record.run_id] = _Owned(record.epoch, writer, progress, WindDown(record.run_id), is_running)
         if self._is_closed:  # a drain began during the claim
             owned.stop(0.0)
         stored = StatusWriter(record, writer, progress, lambda: self.notified.get(record.run_id))
@@ -254,6 +271,8 @@ class RunOwnership:
             else:
                 await writer.fence()
                 await stored.begin()
+                if amend is not None:
+                    await amend(writer)
                 await writer.sync()
             await self._mesh.state.barrier("linearizable")  # avoids claiming the outdated record again
         finally:

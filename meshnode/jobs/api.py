@@ -35,6 +35,7 @@ from meshnode.jobs.host import JobHost, no_host
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
 from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
+from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.workspace import remove_leftovers
@@ -195,10 +196,13 @@ class Jobs:
 
     async def maintain(self) -> None:
         """Remove what ended jobs have left on this node, until cancelled."""
-        await erase_secrets_of_ended_jobs(self._mesh, self._detached.store)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(erase_secrets_of_ended_jobs(self._mesh, self._detached.store))
+            if self._accepts:
+                tasks.create_task(maintain_folders(self._site().unstored, self._mesh, self._detached))
 
     def remove_leftovers(self) -> None:
-        """Delete the folders of the jobs that this node was running when it was killed. Blocks."""
+        """Delete the folders of the jobs that this node was preparing when it was killed. Blocks."""
         if self._accepts:
             remove_leftovers(self._site().folder)
 
@@ -249,13 +253,13 @@ async def follow_log(job: JobReader, may_write: Callable[[], Awaitable[bool]] | 
 
 async def download(job: JobReader, folder: Path) -> dict[str, Path]:
     """Write a job's result files into a folder; see `save_files`."""
-    loop, content = asyncio.get_running_loop(), job.result_contents()
+    loop, (files, content) = asyncio.get_running_loop(), await job.open_results()
 
     async def next_chunk() -> bytes:
         return await anext(content, b"")
 
     chunks = iter(lambda: asyncio.run_coroutine_threadsafe(next_chunk(), loop).result(), b"")
-    return await asyncio.to_thread(save_files, (await job.result()).files, chunks, folder, job.run_id)
+    return await asyncio.to_thread(save_files, files, chunks, folder, job.run_id)
 
 
 def _as_job(handle: RunHandle) -> JobHandle:

@@ -1,8 +1,9 @@
 """One attempt at a job:
 
-    check out the files -> build the environment -> open the gateway -> run the command -> store the changed files
+    check out the files -> build the environment -> open the gateway -> run the command
 
-The output and the state are stored throughout. A write that fails means that the attempt is fenced, which ends it.
+The output, the changed files and the state are stored throughout. A write that fails means that the attempt is fenced,
+which ends it.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from msgspec.structs import replace
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import secrets_of
-from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
 from meshnode.errors import AppError, MeshError, StorageError
 from meshnode.evaluation.spending import spent_on
-from meshnode.jobs import files, parts
+from meshnode.jobs import parts
 from meshnode.jobs.attempt import Attempt, ReplayReport
+from meshnode.jobs.changes import Scanner
 from meshnode.jobs.evaluations import EvaluationFile
 from meshnode.jobs.job_secrets import unseal
 from meshnode.jobs.log import PAGE_BYTES, JobLog
@@ -37,13 +38,17 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.result_list import UnstoredFiles
+from meshnode.jobs.result_parts import ResultParts
+from meshnode.jobs.results import AttemptResults
+from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.workspace import STARTUP, Workspace
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.service import Models
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 from meshnode.shipping.overlay import Environment
-from meshnode.shipping.project import Project, project_chunks
+from meshnode.shipping.project import Project
 from meshnode.shipping.project_cache import ProjectCache
 from meshnode.shipping.versions import Versions
 from meshnode.storage.copies import Delta
@@ -74,6 +79,11 @@ class Site:
     mesh_variables: Callable[[], Mapping[str, str]]
     known_secrets: Callable[[], ConfiguredSecrets]
 
+    @property
+    def unstored(self) -> UnstoredFolders:
+        """The workspaces that stay on this host."""
+        return UnstoredFolders(self.folder, self.max_bytes)
+
 
 class Execution:
     """Runs one attempt, and writes its log, state and results."""
@@ -93,6 +103,8 @@ class Execution:
         self._gateway: AttemptGateway | None = None
         self._activity = "preparing its files and packages"
         self._is_finishing = False  # the command has ended, or is being ended
+        self._has_started = self._has_succeeded = False
+        self._has_command_ended = asyncio.Event()
         self._is_over = asyncio.Event()
         self._counted_at = time.monotonic()
 
@@ -155,9 +167,11 @@ class Execution:
         self._log.hide(secrets.values())
         project = await self._job.project()
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(asyncio.to_thread, self._workspace.remove)
+            stack.push_async_callback(asyncio.to_thread, self._leave_workspace)
             environment = await self._prepare(project, stack)
-            stack.push_async_callback(self._store_files, project)
+            results, self._has_started = await self._open_results(project), True
+            storing = asyncio.create_task(results.store_until(self._has_command_ended))
+            stack.push_async_callback(self._finish_results, results, storing)
             attempt = Attempt(
                 run_id=self._run_id,
                 number=self._state.attempts,
@@ -183,6 +197,7 @@ class Execution:
             self._activity, self._state.is_running = "", True
             await self._store()  # before the first side effect
             ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+            self._has_succeeded = not ending.reason
         if not gateway.report.recorded + gateway.report.requested + gateway.report.failed:
             await self._warn_of_unseen_requests(is_success=not ending.reason)
         self._state.exit_code = ending.code
@@ -250,10 +265,12 @@ class Execution:
             max_bytes=self._site.max_bytes,
             timeout_s=spec.timeout_s,
             stdin=spec.stdin,
+            workspace=workspace.root,
+            lock=workspace.lock_descriptor,
         )
 
     async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:
-        command = asyncio.create_task(run_command(launch, self._log))
+        command = asyncio.create_task(run_command(launch, self._log, lambda: not self._writer.is_lost))
         interruptions = [asyncio.create_task(one) for one in (gateway.interrupted(), _remote_budget_error(gateway))]
         tasks: list[asyncio.Task[object]] = [command, *interruptions]
         try:
@@ -263,6 +280,7 @@ class Execution:
                     raise interruption.result()
         finally:
             self._is_finishing = True
+            gateway.stop_spending()
             for task in tasks:
                 task.cancel()
             while not all(task.done() for task in tasks):
@@ -272,16 +290,33 @@ class Execution:
             raise error  # the script may have scored it as 0, so its exit code means nothing
         return command.result()
 
-    async def _store_files(self, submitted: Project) -> None:
-        self._activity, folder = "storing its results", self._workspace.project
-        changed, left_out = await asyncio.to_thread(files.changed_files, folder, submitted)
-        if left_out:
-            limits = f"{files.MAX_FILES:,} readable files and {files.MAX_BYTES >> 20} MiB"
-            self._log.add_note(f"warning: {left_out:,} files are not among the results, which are limited to {limits}")
-        await self._writer.write(Delta(parts=[json_part(parts.FILES, Project([]))]))  # while the chunks are replaced
-        async for part in chunk_parts(parts.FILE_CHUNKS, read_in_thread(project_chunks(folder, changed))):
-            await self._writer.write(Delta(parts=[part]))
-        await self._writer.write(Delta(parts=[json_part(parts.FILES, changed)]))
+    async def _open_results(self, project: Project) -> AttemptResults:
+        number, stored = self._state.attempts, ResultParts(self._writer, self._run_id)
+        await stored.load(number - 1)
+        folder = str(self._site.unstored.link(self._run_id, number))
+        report, scanner = (
+            UnstoredFiles(attempt=number, host=self._site.name, folder=folder),
+            Scanner(self._workspace.root, project),
+        )
+        try:
+            self._workspace.attempt = number
+        except OSError as error:
+            raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
+        return AttemptResults(stored, scanner, report, lambda text: self._log.add_note(f"warning: {text}"))
+
+    async def _finish_results(self, results: AttemptResults, storing: asyncio.Task[None]) -> None:
+        self._activity = "storing its results"
+        self._has_command_ended.set()
+        await storing
+        await results.finish(self._workspace, self._site.unstored, has_succeeded=self._has_succeeded)
+
+    def _leave_workspace(self) -> None:
+        """Delete the workspace, unless it has changes that are not stored. Blocks."""
+        if not self._has_started:
+            self._workspace.remove()
+        self._workspace.unlock()
+        self._site.unstored.collect()
+        self._site.unstored.expire()
 
     async def _flush_until_over(self) -> None:
         stored_at = collected_at = time.monotonic()

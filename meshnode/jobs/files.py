@@ -1,11 +1,10 @@
-"""A job's result files: finding them on its host, and saving them for the user. All functions block."""
+"""Saves a job's result files for the user. All functions block."""
 
 from __future__ import annotations
 
 import hashlib
 import itertools
 import os
-import stat
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path, PurePosixPath
@@ -13,35 +12,7 @@ from pathlib import Path, PurePosixPath
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.jobs.reader import ResultFile
 from meshnode.shipping.bundle import File
-from meshnode.shipping.project import Project
 from meshnode.shipping.verified_files import write_verified
-
-MAX_FILES = 10_000
-MAX_BYTES = 1 << 30
-_GENERATED = frozenset({"__pycache__", ".venv", ".git", "node_modules", ".ipynb_checkpoints"})
-
-
-def changed_files(folder: Path, submitted: Project) -> tuple[Project, int]:
-    """Return the new and changed regular files, and the number of those that cannot be stored.
-
-    Small files come first, so that a large one does not crowd out the others.
-    """
-    known = {one.path: one for one in submitted.files}
-    files: list[File] = []
-    room, left_out = MAX_BYTES, 0
-    for size, path, mode in sorted(_regular_files(folder)):
-        before = known.get(path)
-        is_storable = size <= room and len(files) < MAX_FILES and path.isprintable()
-        may_be_unchanged = before is not None and before.size == size
-        digest = _digest(folder / path) if is_storable or may_be_unchanged else None
-        if before is not None and before.digest == digest:
-            continue
-        if digest is None or not is_storable:
-            left_out += 1
-        else:
-            files.append(File(path, size, digest, bool(mode & stat.S_IXUSR)))
-            room -= size
-    return Project(sorted(files, key=lambda one: one.path)), left_out
 
 
 def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Path, run_id: str) -> dict[str, Path]:
@@ -97,19 +68,6 @@ def _relative_path(path: str) -> PurePosixPath:
     if relative.is_absolute() or not relative.parts or ".." in relative.parts or "\0" in path:
         raise InvalidInput(f"the job lists the file {path!r}, which is outside its folder; it was not written")
     return relative
-
-
-def _regular_files(root: Path) -> Iterator[tuple[int, str, int]]:
-    """Yield the size, relative path and mode of each file, without following links."""
-    for folder, folders, names in os.walk(root):
-        folders[:] = [name for name in folders if name not in _GENERATED and not name.endswith(".egg-info")]
-        for path in (os.path.join(folder, name) for name in names):
-            try:
-                status = os.lstat(path)
-            except OSError:
-                continue
-            if stat.S_ISREG(status.st_mode):
-                yield status.st_size, os.path.relpath(path, root), status.st_mode
 
 
 def _digest(path: Path) -> bytes | None:

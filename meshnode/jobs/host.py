@@ -17,6 +17,7 @@ from meshnode.detached.placement import Placement, can_run_code
 from meshnode.errors import MeshError, Unreachable
 from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.reader import JobReader
+from meshnode.jobs.recovery import recover_files
 from meshnode.mesh import Member, Mesh, Request
 
 log = structlog.get_logger("meshnode.jobs")
@@ -81,6 +82,7 @@ class JobHost:
     async def execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
         """Wait for a slot, and run one attempt in it."""
         job = JobReader.in_store(writer.store, record.run_id)
+        await recover_files(self._site().unstored, record.run_id, writer)
         if (state := await job.state()).exit_code == 0 and not state.is_running:
             live.done = state.replay.recorded + state.replay.requested
             return  # a pause or a crash came between the command's success and its report

@@ -16,11 +16,13 @@ from meshnode.storage.copies import Part
 KIND = JOB
 
 STATE, SPEC, SECRETS, PROJECT, FILES = range(5)  # PROJECT and FILES are lists of files
+RESULTS = 50  # see `result_list`
 VERSIONS = 100  # the packages of the first attempt
 CHOICE_PAGES = 200  # see `replay.notes`
 LOG_PAGES = 1_000
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
 FILE_CHUNKS = 2_000_000
+RESULT_CHUNKS = 3_000_000
 
 Restart: TypeAlias = Literal["always", "never"]
 

@@ -7,7 +7,7 @@ import json
 import os
 import secrets
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from meshnode.workers import process_tree
 SUPERVISOR = Path(__file__).with_name("supervisor.py")
 MAX_PROCESSES = 1024
 RESERVE_BYTES = 512 << 20  # of free disk space, for the node's log and run store
+GRACE_S = 30.0  # between SIGTERM and SIGKILL
 TIMEOUT_CODE = 124  # as timeout(1)
 READ_BYTES = 64 << 10
 FLOOD_PAUSE_S = 0.001
@@ -27,7 +28,10 @@ _INTERPRETER_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHON
 
 @dataclass(frozen=True, kw_only=True)
 class Launch:
-    """A command and its limits. writable: the folders whose total size `max_bytes` bounds."""
+    """A command and its limits. writable: the folders whose total size `max_bytes` bounds.
+
+    workspace: gets the list of unfinished files. lock: a descriptor that stays open until all processes have ended.
+    """
 
     command: Sequence[str]
     folder: Path
@@ -36,6 +40,8 @@ class Launch:
     max_bytes: int
     timeout_s: float | None
     stdin: str = ""
+    workspace: Path | None = None
+    lock: int | None = None
 
 
 @dataclass(frozen=True)
@@ -46,8 +52,11 @@ class Ending:
     reason: str
 
 
-async def run_command(launch: Launch, log: JobLog) -> Ending:
-    """Run a command to its end. Cancelling this ends the command and all its descendants first."""
+async def run_command(launch: Launch, log: JobLog, may_save: Callable[[], bool] = lambda: True) -> Ending:
+    """Run a command to its end. Cancelling this ends the command and all its descendants first.
+
+    may_save: whether it then gets `GRACE_S` to save its work.
+    """
     mark = f"job-{secrets.token_hex(8)}"
     supervisor = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", str(SUPERVISOR)),
@@ -56,6 +65,7 @@ async def run_command(launch: Launch, log: JobLog) -> Ending:
         stderr=asyncio.subprocess.PIPE,
         env={name: os.environ[name] for name in _INTERPRETER_VARIABLES if name in os.environ},
         start_new_session=True,
+        pass_fds=() if launch.lock is None else (launch.lock,),
     )
     assert supervisor.stdin is not None
     assert supervisor.stdout is not None
@@ -66,6 +76,8 @@ async def run_command(launch: Launch, log: JobLog) -> Ending:
         supervisor.stdin.write(_order(launch, mark))
         report = await supervisor.stdout.read()
     finally:
+        if not report and not may_save():
+            supervisor.stdin.write(b"!")
         supervisor.stdin.close()
         try:
             report = report or await supervisor.stdout.read()
@@ -82,7 +94,7 @@ async def run_command(launch: Launch, log: JobLog) -> Ending:
 def _order(launch: Launch, mark: str) -> bytes:
     environment = {**launch.environment, process_tree.VARIABLE: mark}
     order = vars(launch) | {"environment": environment, "max_processes": MAX_PROCESSES, "reserve_bytes": RESERVE_BYTES}
-    return json.dumps(order, default=os.fspath).encode() + b"\n"
+    return json.dumps(order | {"grace_s": GRACE_S}, default=os.fspath).encode() + b"\n"
 
 
 async def _copy_output(output: asyncio.StreamReader, log: JobLog) -> None:

@@ -15,7 +15,7 @@ from meshnode.jobs import parts
 from meshnode.jobs.attempt import ReplayReport
 from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
 from meshnode.jobs.parts import JobSpec, JobState
-from meshnode.shipping.bundle import File
+from meshnode.jobs.result_list import ResultList, StoredFile, UnstoredFiles, load_results, read_contents
 from meshnode.shipping.project import Project
 from meshnode.storage.runs import Finished
 
@@ -23,17 +23,19 @@ PAGES_PER_READ = 8
 
 
 class ResultFile(msgspec.Struct, frozen=True):
-    """A file that a job created or changed. path: relative to its folder."""
+    """A file that a job created or changed. path: relative to its folder. attempt: the latest one that had it."""
 
     path: str
     size: int
     sha256: str
     executable: bool = False
+    attempt: int = 0
 
 
 class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a job's latest attempt.
 
+    files: of all attempts. unstored: the files that are not among them, and where they are.
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
     warning: a reason to doubt its budget, if there is one.
     """
@@ -46,6 +48,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     replay: ReplayReport
     files: list[ResultFile]
+    unstored: list[UnstoredFiles] = []
     warning: str = ""
 
 
@@ -92,6 +95,7 @@ class JobReader:
     async def result(self) -> JobResult:
         """Return the outcome so far."""
         state = await self.state()
+        results = await load_results(self._read, state.attempts)
         return JobResult(
             run=self.run_id,
             exit_code=state.exit_code,
@@ -101,21 +105,25 @@ class JobReader:
             attempts=state.attempts,
             seconds=state.seconds,
             replay=state.replay,
-            files=[ResultFile(one.path, one.size, one.digest.hex(), one.executable) for one in await self._files()],
+            files=_describe(results.files),
+            unstored=results.unstored,
         )
+
+    async def open_results(self) -> tuple[list[ResultFile], AsyncIterator[bytes]]:
+        """Return the result files and their contents, concatenated. They match even while the job runs."""
+        files = (await self._results()).files
+        return _describe(files), read_contents(self._read, files)
 
     async def result_contents(self) -> AsyncIterator[bytes]:
         """Yield the contents of all result files, concatenated in the order of `JobResult.files`."""
-        async for data in read_chunks(self._read, parts.FILE_CHUNKS, 0, sum(one.size for one in await self._files())):
+        async for data in (await self.open_results())[1]:
             yield data
 
     async def open_file(self, path: str) -> AsyncIterator[bytes]:
         """Return an iterator over one result file's content. Raises InvalidInput if there is no such file."""
-        offset = 0
-        for file in await self._files():
-            if file.path == path:
-                return read_chunks(self._read, parts.FILE_CHUNKS, offset, offset + file.size)
-            offset += file.size
+        for file in (await self._results()).files:
+            if file.name == path:
+                return read_contents(self._read, [file])
         raise InvalidInput(f"job {self.run_id} has no file {path!r}; `meshnode runs wait {self.run_id}` lists them")
 
     async def log(self, offset: int = 0) -> LogText:
@@ -148,6 +156,9 @@ class JobReader:
             yield rows
             after = rows[-1].index
 
-    async def _files(self) -> list[File]:
-        stored = await self.part(parts.FILES)
-        return [] if stored is None else msgspec.json.decode(stored, type=Project).files
+    async def _results(self) -> ResultList:
+        return await load_results(self._read, (await self.state()).attempts)
+
+
+def _describe(files: list[StoredFile]) -> list[ResultFile]:
+    return [ResultFile(one.name, one.size, one.digest.hex(), one.executable, one.attempt) for one in files]

@@ -3,7 +3,7 @@
 This is a separate process, so that its checks cost the node nothing and it can clean up after the node has died. It
 imports nothing of meshnode. It adopts orphans (PR_SET_CHILD_SUBREAPER), so daemons stay among its descendants.
 
-    stdin    one JSON line with the command and limits; closing it stops the command
+    stdin    one JSON line with the command and limits; closing it stops the command, at short notice after a byte
     stderr   the command's output
     stdout   one JSON line at the end: the exit code, and the limit that was exceeded, if any
 """
@@ -27,7 +27,7 @@ from typing import IO, Any
 import psutil
 
 CHECK_S = 0.25
-GRACE_S = 2.0  # between SIGTERM and SIGKILL
+SHORT_GRACE_S = 2.0  # between SIGTERM and SIGKILL, if there is nothing to save or no room for it
 KILL_S = 10.0  # a process in uninterruptible sleep cannot be waited for
 NICENESS = 5
 THREADS_PER_PROCESS = 16  # RLIMIT_NPROC counts threads
@@ -55,10 +55,14 @@ def main() -> None:
     except OSError as error:
         ending = {"code": 127 if isinstance(error, FileNotFoundError) else 126, "error": error.strerror}
     else:
+        limit, may_save = None, False
         try:
-            limit = _watch(command, limits, wakeups)
+            limit, may_save = _watch(command, limits, wakeups)
         finally:
-            _end_tree(command)
+            unfinished = _end_tree(command, limits, order["grace_s"] if may_save else SHORT_GRACE_S)
+        if unfinished and order["workspace"]:
+            with contextlib.suppress(OSError), open(os.path.join(order["workspace"], "unfinished"), "w") as file:
+                json.dump([os.path.relpath(path, order["workspace"]) for path in unfinished], file)
         code = command.returncode if command.returncode is not None else -signal.SIGKILL
         ending = {"code": code if code >= 0 else 128 - code, "limit": limit}
     with contextlib.suppress(BrokenPipeError):
@@ -78,7 +82,7 @@ class _Limits:
 
     def __init__(self, order: dict[str, Any]) -> None:
         self._order = order
-        self._deadline = time.monotonic() + (order["timeout_s"] or float("inf"))
+        self.deadline = time.monotonic() + (order["timeout_s"] or float("inf"))
         self._measure_at = 0.0
         self._free_at_start = [shutil.disk_usage(folder).free for folder in order["writable"]]
 
@@ -96,10 +100,8 @@ class _Limits:
             _lower(resource.RLIMIT_NPROC, threads + THREADS_PER_PROCESS * self._order["max_processes"])
 
     def exceeded(self) -> str | None:
-        """Return the name of a limit that is exceeded."""
+        """Return the name of a limit on processes or disk space that is exceeded."""
         now, order = time.monotonic(), self._order
-        if now > self._deadline:
-            return "timeout"
         free = [shutil.disk_usage(folder).free for folder in order["writable"]]
         is_filling = any(
             left < order["reserve_bytes"] and before - left > SMALL_BYTES
@@ -141,17 +143,19 @@ def _wake_on_signals() -> int:
     return reading
 
 
-def _watch(command: subprocess.Popen[bytes], limits: _Limits, wakeups: int) -> str | None:
-    """Wait until the command ends, stdin closes or a limit is exceeded, and return that limit's name."""
+def _watch(command: subprocess.Popen[bytes], limits: _Limits, wakeups: int) -> tuple[str | None, bool]:
+    """Wait until the command ends, stdin closes or a limit is exceeded. Return that limit, and whether it may save."""
     while _reap(command) and command.returncode is None:
+        if time.monotonic() > limits.deadline:
+            return "timeout", True
         if (limit := limits.exceeded()) is not None:
-            return limit
+            return limit, False
         ready, _, _ = select.select([sys.stdin.fileno(), wakeups], [], [], CHECK_S)
         if sys.stdin.fileno() in ready:
-            break
+            return None, not os.read(sys.stdin.fileno(), 1)
         if ready:
             os.read(wakeups, 4096)
-    return None
+    return None, False
 
 
 def _reap(command: subprocess.Popen[bytes]) -> bool:
@@ -167,13 +171,27 @@ def _reap(command: subprocess.Popen[bytes]) -> bool:
             command.returncode = os.waitstatus_to_exitcode(status)
 
 
-def _end_tree(command: subprocess.Popen[bytes]) -> None:
+def _end_tree(command: subprocess.Popen[bytes], limits: _Limits, grace_s: float) -> set[str]:
+    """End all processes, and return the files that they were writing if a signal has killed them."""
+    unfinished, is_killed = _open_for_writing() if command.returncode is None else set(), False
     _signal_tree(command, signal.SIGTERM)
     started = time.monotonic()
-    while _reap(command) and (waited_s := time.monotonic() - started) < KILL_S:
-        if waited_s > GRACE_S:
+    while _reap(command) and (waited_s := time.monotonic() - started) < grace_s + KILL_S:
+        if not is_killed and (waited_s > grace_s or (waited_s > SHORT_GRACE_S and limits.exceeded())):
+            unfinished, is_killed = _open_for_writing(), True
+        if is_killed:
             _signal_tree(command, signal.SIGKILL)
         time.sleep(0.01)
+    is_abrupt = command.returncode == -signal.SIGTERM and time.monotonic() - started < CHECK_S
+    return unfinished if is_killed or is_abrupt else set()
+
+
+def _open_for_writing() -> set[str]:
+    paths = set()
+    for process in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.Error):
+            paths |= {one.path for one in process.open_files() if getattr(one, "mode", "r") != "r"}
+    return paths
 
 
 def _signal_tree(command: subprocess.Popen[bytes], number: int) -> None:

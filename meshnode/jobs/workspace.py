@@ -4,7 +4,9 @@
     PARENT/meshnode-SEED/         the workspace; a job shares its seed with its reuses, so they get the same path
         project/  home/  tmp/
         .env                      ends the upward search of `load_dotenv()`
-        owner                     the path of the link
+        owner                     the path of the link; locked by the node and the command's supervisor
+        attempt                   its number, from the command's start until its last changes are stored
+        unfinished                the files that the command was writing when a signal killed it
 
 PARENT is JOBS if that has no hidden part and nobody's files lie above it, and otherwise /var/tmp, which is also kept
 through a reboot. A workspace is always a new folder, so another user cannot prepare it.
@@ -12,6 +14,8 @@ through a reboot. A workspace is always a new folder, so another user cannot pre
 
 from __future__ import annotations
 
+import fcntl
+import json
 import os
 import shutil
 import tempfile
@@ -35,6 +39,7 @@ HOST_VARIABLES = (
 )
 SHARED_PARENT = Path("/var/tmp")  # noqa: S108
 MAX_TEMPORARY_LENGTH = 40  # a socket's path may have 103 bytes on macOS, and libraries add up to 60
+OWN_FILES = frozenset({".env", "owner", "attempt", "unfinished", "evaluations.jsonl", "replay"})
 _TEMPORARY_PREFIX = "meshnode-job-"
 
 
@@ -44,6 +49,7 @@ class Workspace:
     def __init__(self, link: Path) -> None:
         self._link = link
         self.root = Path(os.path.realpath(link))
+        self.lock_descriptor: int | None = None
 
     @property
     def project(self) -> Path:
@@ -60,8 +66,65 @@ class Workspace:
         """The file to which the job reports its DSPy evaluations."""
         return self.root / "evaluations.jsonl"
 
+    @property
+    def attempt(self) -> int:
+        """The attempt whose last changes are not stored yet, or 0."""
+        with suppress(OSError, ValueError):
+            return int((self.root / "attempt").read_text()) if self._is_own() else 0
+        return 0
+
+    @attempt.setter
+    def attempt(self, number: int) -> None:
+        (self.root / "attempt").write_text(str(number))
+
+    def unfinished_files(self) -> set[str]:
+        """Return the paths of the files that the command was writing when it was killed."""
+        with suppress(OSError, ValueError):
+            return set(json.loads((self.root / "unfinished").read_text()))
+        return set()
+
+    def size(self) -> int:
+        """Return the disk space that the files take, in bytes."""
+        total = 0
+        for top in {self.root, self.root if self.temporary.is_relative_to(self.root) else self.temporary}:
+            for folder, _, names in os.walk(top):
+                with suppress(OSError):
+                    total += sum(os.lstat(os.path.join(folder, name)).st_blocks * 512 for name in names)
+        return total
+
+    def lock(self) -> bool:
+        """Mark the workspace as in use. Return False if it already is, by any process."""
+        try:
+            if self._is_own():
+                self._lock()
+        except OSError as error:
+            self.unlock()
+            return not isinstance(error, BlockingIOError)
+        return True
+
+    def _lock(self) -> None:
+        self.lock_descriptor = os.open(self.root / "owner", os.O_RDWR)
+        fcntl.flock(self.lock_descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def unlock(self) -> None:
+        """Undo `lock` or `create`. A supervisor that has inherited the lock still holds it."""
+        descriptor, self.lock_descriptor = self.lock_descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
+
+    def move(self, link: Path) -> None:
+        """Give the workspace another link and path, so that the next attempt can have these. Raises OSError."""
+        if link != self._link:
+            link.parent.mkdir(mode=0o700, exist_ok=True)
+            Workspace(link).remove()
+            self.root = self.root.rename(tempfile.mkdtemp(prefix="meshnode-unstored-", dir=self.root.parent))
+            (self.root / "owner").write_bytes(os.fsencode(link))
+            link.symlink_to(self.root)
+            self._link.unlink()
+            self._link = link
+
     def create(self, seed: int, outer_dotenv: bytes = b"") -> None:
-        """Create the empty folders, replacing those of an earlier attempt. Raises OSError."""
+        """Create and lock the empty folders, replacing those of an earlier attempt. Raises OSError."""
         self.remove()
         self._link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         root = _parent_for(self._link.parent.resolve()) / f"meshnode-{seed:08x}"
@@ -71,6 +134,7 @@ class Workspace:
             root = Path(tempfile.mkdtemp(prefix=f"{root.name}-", dir=root.parent))
         self.root = root
         (root / "owner").write_bytes(os.fsencode(self._link))
+        self._lock()
         self._link.symlink_to(root)
         (root / ".env").write_bytes(outer_dotenv)
         (root / "home").mkdir(mode=0o700)
@@ -89,6 +153,7 @@ class Workspace:
             _remove_tree(self.root)
         with suppress(OSError):
             self._link.unlink()
+        self.unlock()
 
     def _is_own(self) -> bool:
         """Whether `root` is this job's. If the system has cleaned it up, another job or user may have its name."""
@@ -119,9 +184,11 @@ class Workspace:
 
 
 def remove_leftovers(folder: Path) -> None:
-    """Delete the workspaces that a killed node has left in a folder."""
+    """Delete the workspaces that a killed node has left in a folder before their command started."""
     for link in list(folder.glob("*")):
         old = link / "tmp"
+        if Workspace(link).attempt:
+            continue
         if link.is_symlink() or (old.is_symlink() and old.readlink().name.startswith(_TEMPORARY_PREFIX)):
             Workspace(link).remove()
 

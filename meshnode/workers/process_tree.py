@@ -55,3 +55,17 @@ def _environments_by_psutil() -> Iterator[tuple[int, list[bytes]]]:
 
 if __name__ == "__main__":
     kill_marked(sys.argv[1])
+
+
+def open_for_writing(root: os.PathLike[str]) -> set[str]:
+    """Return the files below a folder that this process's descendants have open for writing, relative to it.
+
+    Only Linux reports how a file is open; elsewhere the set is empty.
+    """
+    import psutil
+
+    paths, prefix = set(), os.path.join(root, "")
+    for process in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.Error):
+            paths |= {one.path for one in process.open_files() if getattr(one, "mode", "r") != "r"}
+    return {path.removeprefix(prefix) for path in paths if path.startswith(prefix)}

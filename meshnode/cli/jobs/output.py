@@ -114,6 +114,7 @@ def finish_job(
 ) -> None:
     """Print a job's result, and exit with `code`, or else its command's code, or 1 if the command did not end."""
     from meshnode.jobs.files import backups_of
+    from meshnode.jobs.result_list import UnstoredFiles
 
     for target in (saved or {}).values():
         for backup in backups_of(target, result["run"]):
@@ -123,6 +124,8 @@ def finish_job(
         print_json(result | {"files": files})
     else:
         _print_result(result, saved)
+    for unstored in result.get("unstored", ()):
+        print_status(f"warning: {UnstoredFiles(**unstored).describe()}")
     if result.get("warning"):
         print_status(f"warning: {result['warning']}")
     if failed := result["replay"].get("failed"):
@@ -160,6 +163,8 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         print_table(("file", "#bytes"), rows[:20])
         if len(rows) > 20:
             print_status(f"and {len(rows) - 20:,} more files; --json lists all")
+        if earlier := [one["path"] for one in result["files"] if 0 < one.get("attempt", 0) < result["attempts"]]:
+            print_status(f"from earlier attempts: {', '.join(earlier[:5])}{', …' if len(earlier) > 5 else ''}")
         if saved is None:
             print_status(f"save them with `meshnode runs wait {result['run']} --out DIR`")
 

@@ -97,6 +97,10 @@ class AttemptGateway:
             self._mesh, self._origin.run, time.monotonic() - self._opened_at, asks_all=asks_all
         )
 
+    def stop_spending(self) -> None:
+        """Hold all new requests, while the script saves its work."""
+        self._interruption.is_stopping.set()
+
     async def aclose(self) -> None:
         """Close the listener, and record the responses that are still on their way."""
         self._interruption.is_stopping.set()

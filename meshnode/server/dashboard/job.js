@@ -72,7 +72,7 @@ class JobPage {
   drawFiles(files, status) {
     let note = "";
     if (!status) note = `This job ran with --here, and saved its files there. Its log: meshnode logs ${this.id}`;
-    else if (!files.length) note = isUnfinished(status) ? "New and changed files appear when the attempt ends." : "The job created or changed no files.";
+    else if (!files.length) note = isUnfinished(status) ? "New and changed files appear within seconds." : "The job created or changed no files.";
     else if (files.length > MAX_FILES_SHOWN) note = `These are the first ${MAX_FILES_SHOWN}. For all: meshnode runs wait ${this.id} --out DIR`;
     setText($("files-note"), note);
     $("files-note").hidden = !note;

@@ -5,7 +5,7 @@ import hashlib
 import pytest
 
 from meshnode.errors import InvalidInput, StorageError
-from meshnode.jobs import files
+from meshnode.jobs import changes, files
 from meshnode.jobs.reader import ResultFile
 from meshnode.shipping.project import scan_project
 
@@ -15,17 +15,29 @@ def entry(path, data):
 
 
 def test_only_new_and_changed_regular_files_are_results(tmp_path, monkeypatch):
+    (folder := tmp_path / "project").mkdir()
     for name in ("same", "changed", "deleted"):
-        (tmp_path / name).write_text("old")
-    project, _ = scan_project(tmp_path)
-    (tmp_path / "deleted").unlink()
-    (tmp_path / "__pycache__").mkdir()
+        (folder / name).write_text("old")
+    project, _ = scan_project(folder)
+    (folder / "deleted").unlink()
+    (folder / "__pycache__").mkdir()
     for name, text in {"changed": "new", "12:30.log": "", "__pycache__/a.pyc": "", "large": "x" * 20}.items():
-        (tmp_path / name).write_text(text)
-    (tmp_path / "link").symlink_to("changed")
-    monkeypatch.setattr(files, "MAX_BYTES", 10)
-    changed, left_out = files.changed_files(tmp_path, project)
-    assert ([one.path for one in changed.files], left_out) == (["12:30.log", "changed"], 1)
+        (folder / name).write_text(text)
+    (folder / "link").symlink_to("changed")
+    monkeypatch.setattr(changes, "MAX_BYTES", 10)
+    found, others = changes.Scanner(tmp_path, project).changed_files()
+    chosen = changes.within_limits({path: one.size for path, one in found.items()})
+    assert (sorted(chosen), found.keys() - chosen) == (["project/12:30.log", "project/changed"], {"project/large"})
+    assert list(others) == ["project/link"]
+
+
+@pytest.mark.parametrize("cache", ["{n}.json", "cache/{n}", "out/{n}.json", "{n}/entry", "c/{shard}/{n}/entry.json"])
+def test_a_cache_does_not_displace_the_result(monkeypatch, cache):
+    monkeypatch.setattr(changes, "MAX_FILES", 200)
+    results = {"project/model.bin": 10**8, "project/out/best.json": 5000, "home/runs/1/scores.csv": 900}
+    cached = {"project/" + cache.format(n=n, shard=n % 16): 2 for n in range(400)}
+    chosen = changes.within_limits(results | cached)
+    assert (len(chosen), results.keys() - chosen) == (200, set())
 
 
 def test_saving_keeps_other_files_and_can_be_repeated(tmp_path):

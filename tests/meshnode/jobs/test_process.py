@@ -74,7 +74,8 @@ async def test_a_command_that_fills_the_hosts_disk_is_ended(tmp_path, monkeypatc
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt orphans")
 @pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_a_daemon_without_group_parent_or_environment_ends_with_its_job(tmp_path, is_cancelled):
+async def test_a_daemon_without_group_parent_or_environment_ends_with_its_job(tmp_path, monkeypatch, is_cancelled):
+    monkeypatch.setattr(process, "GRACE_S", 1)
     script = DAEMON + ("time.sleep(300)" if is_cancelled else "")
     running = asyncio.create_task(run_command(launch(tmp_path, sys.executable, "-c", script), JobLog()))
     await until((tmp_path / "pid").exists)

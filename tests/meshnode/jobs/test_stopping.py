@@ -8,7 +8,8 @@ import pytest
 
 from consensus.machines.runs import ControlRun
 from meshnode.errors import InvalidInput, Unreachable
-from meshnode.jobs import api, files
+from meshnode.jobs import api
+from meshnode.jobs.changes import Scanner
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.request import package
 from meshnode.server.routes.detached_runs import _result_lines
@@ -40,14 +41,14 @@ time.sleep(60)
 
 
 async def test_a_pause_after_the_commands_end_keeps_its_results_and_does_not_repeat_it(lab, monkeypatch):
-    is_storing, may_store, changed_files = threading.Event(), threading.Event(), files.changed_files
+    is_storing, may_store, changed_files = threading.Event(), threading.Event(), Scanner.changed_files
 
     def slowly(*arguments):
         is_storing.set()
         may_store.wait(30)
         return changed_files(*arguments)
 
-    monkeypatch.setattr(files, "changed_files", slowly)
+    monkeypatch.setattr(Scanner, "changed_files", slowly)
     host = await lab.start("host")
     lab.gate.touch()
     job = await lab.submit(host)

@@ -1,0 +1,63 @@
+"""Stores the files that an interrupted attempt has left on this host."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import structlog
+
+from consensus.machines.runs import ACTIVE
+from meshnode.detached.api import DetachedRuns
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.errors import MeshError
+from meshnode.jobs.changes import Scanner
+from meshnode.jobs.reader import JobReader
+from meshnode.jobs.result_parts import ResultParts
+from meshnode.jobs.results import AttemptResults
+from meshnode.jobs.unstored import UnstoredFolders
+from meshnode.jobs.workspace import Workspace
+from meshnode.mesh import Mesh
+
+log = structlog.get_logger("meshnode.jobs")
+
+POLL_S = 0.2
+SWEEP_S = 2.0
+EXPIRE_S = 60.0
+
+
+async def recover_files(folders: UnstoredFolders, run_id: str, writer: CopyWriter) -> None:
+    """Store the last changes of a job's latest attempt, if its workspace is here. Raises StorageError."""
+    while not await asyncio.to_thread(folders.collect, run_id):  # noqa: ASYNC110 - its script is still saving
+        await asyncio.sleep(POLL_S)
+    job = JobReader.in_store(writer.store, run_id)
+    attempt = (await job.state()).attempts
+    workspace = Workspace(folders.link(run_id, attempt))
+    if not workspace.attempt:
+        return
+    await (stored := ResultParts(writer, run_id)).load(attempt)
+    for report in [one for one in stored.listed.unstored if one.attempt == attempt and not one.is_final]:
+        scanner = Scanner(workspace.root, await job.project())
+        await AttemptResults(stored, scanner, report, partial(log.info, run=run_id)).finish(workspace, folders)
+
+
+async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: DetachedRuns) -> None:
+    """Recover the files of inactive jobs that have a copy here, and delete expired workspaces, until cancelled."""
+    clock, expired_at, tried = asyncio.get_running_loop().time, -EXPIRE_S, set()
+    while True:
+        await asyncio.to_thread(folders.collect)
+        records = {one.run_id: one for one in mesh.state.machine.runs} if mesh.state.freshness.is_synced else {}
+        for run_id in await asyncio.to_thread(folders.interrupted) & records.keys() - tried:
+            record = records[run_id]
+            if record.status in (*ACTIVE, "deleted"):
+                continue
+            try:
+                has_copy = record.has_copy_in((await detached.store.identify()).id)
+                if has_copy and await detached.ownership.amend(record, partial(recover_files, folders, run_id)):
+                    tried.add(run_id)
+            except MeshError as error:
+                log.debug("cannot recover the files of a job", run=run_id, error=str(error))
+        if clock() - expired_at >= EXPIRE_S:
+            deleted, expired_at = {run for run, one in records.items() if one.status == "deleted"}, clock()
+            await asyncio.to_thread(folders.expire, deleted.__contains__)
+        await asyncio.sleep(SWEEP_S)

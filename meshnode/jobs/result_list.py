@@ -1,0 +1,125 @@
+"""The stored form of a job's result files: one list, which names the parts that hold each file's content.
+
+Content is written to unused parts before the list that refers to it, so a crash leaves the previous list whole.
+
+Release 7b1e5c0 knows only `FILES` and `FILE_CHUNKS`. A list that it has written there is newer than `RESULTS`. One with
+`is_copy` was written for it to read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import AsyncIterator, Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from meshnode.detached.chunks import CHUNK_BYTES, Read, read_part, required_part
+from meshnode.errors import StorageError
+from meshnode.jobs import parts
+from meshnode.shipping.bundle import File
+
+RETAIN_DAYS = 7
+
+
+class StoredFile(msgspec.Struct, array_like=True, frozen=True):
+    """A result file.
+
+    path: relative to the workspace. attempt: the latest one that had it. offset: of its content in the first part.
+    is_partial: the script was still writing it.
+    """
+
+    path: str
+    size: int
+    digest: bytes
+    executable: bool
+    attempt: int
+    parts: tuple[int, ...] = ()
+    offset: int = 0
+    is_partial: bool = False
+
+    @property
+    def name(self) -> str:
+        """Its path among the results. No two files have the same."""
+        top, _, rest = self.path.partition("/")
+        if top == "project" and rest.partition("/")[0] not in ("_kept", "_outside"):
+            return rest
+        return f"_kept/{rest}" if top == "kept" else f"_outside/{self.path}"
+
+
+class UnstoredFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of one attempt that are not among the results.
+
+    folder: where they are on the host. paths: the first few, relative to it. size: of all, in bytes.
+    is_final: the attempt has stored all that it could; otherwise the folder may also have later changes.
+    until: the Unix time at which a final folder is deleted; None if the host had no room for it.
+    """
+
+    attempt: int
+    host: str
+    folder: str
+    count: int = 0
+    size: int = 0
+    paths: list[str] = []
+    is_final: bool = False
+    until: float | None = None
+
+    def describe(self) -> str:
+        """Return one line that names the files and says where they are."""
+        names = ", ".join([*self.paths[:5], *([f"and {self.count - 5:,} more"] if self.count > 5 else [])])
+        place, attempt = f"{self.host} in {self.folder}", f"attempt {self.attempt}"
+        if not self.is_final:
+            later = f"any later changes{f' and {names}' if names else ''}"
+            return (
+                f"{attempt} was interrupted after it last stored files; {later} stay on {place} for {RETAIN_DAYS} days"
+            )
+        files = f"{attempt} did not store {names} ({self.size:,} bytes)"
+        if self.until is None:
+            return f"{files}; {self.host} had no room within its job_disk, and has deleted them"
+        return f"{files}; get them from {place} by {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(self.until))}"
+
+
+class ResultList(msgspec.Struct, frozen=True):
+    """A job's results, sorted by name. end: no part from this number on has been listed."""
+
+    files: list[StoredFile] = []
+    unstored: list[UnstoredFiles] = []
+    end: int = parts.RESULT_CHUNKS
+
+
+class ConcatenatedFiles(msgspec.Struct, frozen=True):
+    """The list in `FILES`."""
+
+    files: list[File] = []
+    is_copy: bool = False
+
+
+async def load_results(read: Read, attempt: int) -> ResultList:
+    """Return a job's results, whichever releases have stored them. attempt: the job's latest."""
+    earlier = msgspec.json.decode(await read_part(read, parts.FILES) or b"{}", type=ConcatenatedFiles)
+    results = msgspec.json.decode(await read_part(read, parts.RESULTS) or b"{}", type=ResultList)
+    if earlier.is_copy:
+        return results
+    files, start = {one.path: one for one in results.files}, 0
+    for one in earlier.files:
+        chunks = range(start // CHUNK_BYTES, (start + one.size - 1) // CHUNK_BYTES + 1) if one.size else ()
+        path, numbers = f"project/{one.path}", tuple(parts.FILE_CHUNKS + chunk for chunk in chunks)
+        files[path] = StoredFile(path, one.size, one.digest, one.executable, attempt, numbers, start % CHUNK_BYTES)
+        start += one.size
+    return replace(results, files=sorted(files.values(), key=lambda one: one.name))
+
+
+async def read_contents(read: Read, files: Iterable[StoredFile]) -> AsyncIterator[bytes]:
+    """Yield the files' contents, concatenated. Raises StorageError instead of completing a file that differs."""
+    loaded, data = None, b""
+    for file in files:
+        digest, offset, left = hashlib.sha256(), file.offset, file.size
+        for number in file.parts:
+            if number != loaded:
+                loaded, data = number, await required_part(read, number)
+            digest.update(piece := data[offset : offset + left])
+            if not piece or (number == file.parts[-1] and digest.digest() != file.digest):
+                raise StorageError(f"{file.name} has changed while it was read; try again")
+            offset, left = 0, left - len(piece)
+            yield piece

@@ -1,0 +1,168 @@
+"""Keeps a job's stored results up to date with the workspace of one attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import stat
+import time
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from meshnode.detached.chunks import read_in_thread
+from meshnode.errors import StorageError
+from meshnode.jobs.changes import Scanner, Snapshot, Stamp, folders_of, within_limits
+from meshnode.jobs.result_list import StoredFile, UnstoredFiles
+from meshnode.jobs.result_parts import ResultParts
+from meshnode.jobs.unstored import UnstoredFolders
+from meshnode.jobs.workspace import Workspace
+from meshnode.workers import process_tree
+
+STORE_S = 2.0
+IDLE_FACTOR = 9  # storing takes at most a tenth of the time
+OPEN_S = 300.0  # a file that stays open for longer is not in the middle of one save
+BUFFER_BYTES = 8192  # a program writes this much with one system call
+LARGE_BYTES = 8 << 20
+MAX_NAMED = 20
+MAX_REPORTS = 10
+
+
+class AttemptResults:
+    """Stores an attempt's files. Those of earlier attempts stay until it replaces them. Methods raise StorageError.
+
+    report: names the attempt and its host. warn: receives messages for the job's log.
+    """
+
+    def __init__(
+        self, stored: ResultParts, scanner: Scanner, report: UnstoredFiles, warn: Callable[[str], None]
+    ) -> None:
+        self._stored = stored
+        self._scanner = scanner
+        self._report = report
+        self._warn = warn
+        self._files = {one.path: one for one in stored.listed.files}
+        self._current: dict[str, Stamp] = {}  # of the files that are stored as they are
+        self._seen: set[str] = set()  # by the previous scan
+        self._has_run = False
+        self._open: Collection[str] = ()
+        self._open_at = 0.0
+        self._open_since: dict[str, float] = {}
+        self._is_running = True
+        self._has_succeeded = False
+
+    async def store_until(self, has_ended: asyncio.Event) -> None:
+        """Store the changes periodically while the command runs."""
+        self._has_run = True
+        await self._commit()
+        pause_s = STORE_S
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(has_ended.wait(), pause_s)
+                return
+            began_at = time.monotonic()
+            with suppress(StorageError):  # `finish` reports it if it lasts
+                await self._store_changes()
+            pause_s = max(STORE_S, IDLE_FACTOR * (time.monotonic() - began_at))
+
+    async def finish(self, workspace: Workspace, folders: UnstoredFolders, *, has_succeeded: bool = False) -> None:
+        """Store the last changes, and delete the workspace except for the files that could not be stored."""
+        self._is_running, self._has_succeeded = False, has_succeeded
+        self._open = await asyncio.to_thread(workspace.unfinished_files)
+        left = await self._store_changes()
+        until = await asyncio.to_thread(folders.retain, workspace, self._report.folder, left)
+        self._report = replace(self._report, is_final=True, until=until)
+        await self._commit()
+        await self._stored.finish()
+        if left:
+            self._warn(self._report.describe())
+
+    async def _store_changes(self) -> dict[str, Stamp]:
+        """Return the files that are not stored as they are now."""
+        found, left = await asyncio.to_thread(self._scanner.changed_files)
+        chosen = await asyncio.to_thread(within_limits, {path: one.size for path, one in found.items()})
+        known = {one.digest: one for one in self._files.values()}
+        changed = {path: stamp for path, stamp in found.items() if self._current.get(path) != stamp}
+        left |= {path: stamp for path, stamp in changed.items() if path not in chosen}
+        for path in sorted(changed.keys() & chosen, key=lambda path: (max(found[path].size, LARGE_BYTES), path)):
+            if found[path].size > LARGE_BYTES:
+                await self._commit()  # the smaller files need not wait for it
+            if not await self._store_file(path, known):
+                left[path] = found[path]
+        await asyncio.to_thread(self._drop_outdated, found, chosen, left)
+        named = sorted(left, key=lambda path: (-left[path].size, path))[:MAX_NAMED]
+        paths = [path if path.isprintable() else ascii(path) for path in named]
+        self._report = replace(self._report, count=len(left), size=sum(one.size for one in left.values()), paths=paths)
+        await self._commit()
+        return left
+
+    async def _store_file(self, path: str, known: dict[bytes, StoredFile]) -> bool:
+        """Store a file, unless that would replace a complete version with a half-written one."""
+        before = self._files.get(path)
+        if (seen := await asyncio.to_thread(self._scanner.snapshot, path, before)) is None:
+            return False
+        is_partial = await self._is_partial(path, seen)
+        if is_partial and before is not None and not (before.is_partial or seen.extends or seen.is_database):
+            return False
+        if (same := known.get(seen.digest)) is None:
+            content = read_in_thread(self._scanner.content(path, seen)) if seen.data is None else _once(seen.data)
+            try:
+                same = await self._stored.upload(StoredFile(path, seen.stamp.size, seen.digest, False, 0), content)
+            except OSError:
+                return False
+            known[seen.digest] = same
+        is_executable, attempt = bool(seen.stamp.mode & stat.S_IXUSR), self._report.attempt
+        self._files[path] = replace(same, path=path, executable=is_executable, attempt=attempt, is_partial=is_partial)
+        if seen.is_reliable and not is_partial:
+            self._current[path] = seen.stamp
+        return True
+
+    async def _is_partial(self, path: str, seen: Snapshot) -> bool:
+        if not seen.stamp.size and not self._has_succeeded:
+            return True  # a save begins by emptying the file
+        if not self._is_running:
+            return path in self._open
+        if self._open_at < max(seen.stamp.changed_ns / 1e9, time.time() - STORE_S / 2):
+            self._open_at = time.time()
+            self._open = await asyncio.to_thread(process_tree.open_for_writing, self._scanner.root)
+            self._open_since = {one: self._open_since.get(one, self._open_at) for one in self._open}
+        if path in self._open:
+            if self._open_at - self._open_since[path] > OPEN_S and path in self._files:
+                self._files[path] = replace(self._files[path], is_partial=True)
+            return True
+        return seen.stamp.size > BUFFER_BYTES and self._scanner.has_changed(path, seen.stamp)
+
+    def _drop_outdated(self, found: Collection[str], chosen: Collection[str], left: Collection[str]) -> None:
+        """Drop the files that the script has deleted or replaced. The older ones have limits of their own."""
+        folders = {folder for path in chosen for folder in folders_of(path)}
+        # A file may be missing only while it is replaced. After a crash, the disk may have lost it.
+        uncertain = self._seen if self._is_running else () if self._has_run else self._files
+        older = {
+            path: one.size
+            for path, one in self._files.items()
+            if path not in chosen
+            and (
+                one.attempt < self._report.attempt
+                or (not (one.is_partial and path in left) if path in found else path in uncertain)
+            )
+            and path not in folders
+            and not any(folder in chosen for folder in folders_of(path))
+        }
+        staying, self._seen = within_limits(older), set(found)
+        if dropped := sorted(path for path in older if path not in staying and path not in found):
+            self._warn(
+                f"{len(dropped):,} files of earlier attempts exceed the limits and were deleted: {dropped[0]}, …"
+            )
+        self._files = {path: one for path, one in self._files.items() if path in chosen or path in staying}
+        self._current = {path: stamp for path, stamp in self._current.items() if path in self._files}
+
+    async def _commit(self) -> None:
+        reports = [*(one for one in self._stored.listed.unstored if one.attempt != self._report.attempt), self._report]
+        needed = [one for one in reports if one.count or not (one.is_final or self._has_succeeded)]
+        if self._has_succeeded and not self._report.is_final and not self._report.count:
+            needed.append(self._report)
+        await self._stored.commit(self._files.values(), needed[-MAX_REPORTS:])
+
+
+async def _once(data: bytes) -> AsyncIterator[bytes]:
+    yield data

@@ -1,0 +1,162 @@
+"""A job's files are stored while it runs, and none is deleted without notice."""
+
+# ruff: noqa: ASYNC240 - the files are tiny
+
+import asyncio
+import hashlib
+import os
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from meshnode.detached.chunks import read_chunks
+from meshnode.errors import MeshError
+from meshnode.jobs import changes, parts, result_parts, results, unstored
+from meshnode.jobs.reader import JobReader
+from meshnode.shipping.bundle import File
+from meshnode.shipping.project import Project
+from meshnode.storage.copies import Part
+from tests.meshnode.jobs.test_jobs import lab as lab
+from tests.meshnode.jobs.test_jobs import log_of, started
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+PREAMBLE = """
+import os, pathlib, signal, sys, time
+def write(path, text):
+    (path := pathlib.Path(os.path.expanduser(path))).parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+def wait():
+    print("started")
+    while not os.path.exists(os.environ["GATE"]):
+        time.sleep(0.02)
+"""
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch, tmp_path):
+    monkeypatch.setattr(results, "STORE_S", 0.1)
+    monkeypatch.setattr(results, "IDLE_FACTOR", 1)
+
+
+async def contents(reader):
+    files, content = await reader.open_results()
+    data, found = b"".join([one async for one in content]), {}
+    for file in files:
+        found[file.path], data = data[: file.size].decode(), data[file.size :]
+    return found
+
+
+async def stored(job, path):
+    while path not in (found := await contents(job.stored)):  # noqa: ASYNC110 - results have no change feed
+        await asyncio.sleep(0.05)
+    return found
+
+
+async def test_an_attempts_files_stay_until_a_later_one_replaces_them(lab):
+    script = """
+if os.path.exists(os.environ["GATE"]):
+    write("both", "second"), write("became/folder", "second")
+else:
+    write("both", "first"), write("became", "first"), write("early", "x" * 1_500_000), write("scratch", "first")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(os.unlink("scratch")))
+wait()
+"""
+    job = await lab.submit(await lab.start("host"), PREAMBLE + script)
+    await started(job)
+    assert (await stored(job, "scratch"))["both"] == "first"
+    await job.pause()
+    await job.download(lab.folder / "out")
+    lab.gate.touch()
+    await job.resume()
+    result = await job.wait()
+    assert await contents(job.stored) == {"became/folder": "second", "both": "second", "early": "x" * 1_500_000}
+    assert ([one.attempt for one in result.files], result.unstored) == ([2, 2, 1], [])
+
+
+async def test_a_half_written_file_does_not_replace_a_checkpoint(lab):
+    script = """
+write("checkpoint", "complete")
+log = open("log", "w", buffering=1)
+wait()
+file = open("checkpoint", "w")
+file.write("ha"), file.flush(), log.write("saving\\n"), write("marker", "1")
+time.sleep(60)
+"""
+    job = await lab.submit(await lab.start("host"), PREAMBLE + script)
+    await stored(job, "log")
+    lab.gate.touch()
+    expected = {"checkpoint": "complete", "log": "saving\n", "marker": "1"}
+    assert await stored(job, "marker") == expected
+    await job.cancel()
+    await job.download(lab.folder / "out")
+    assert await contents(job.stored) == expected
+    [left] = (await job.stored.result()).unstored
+    assert (left.paths, Path(left.folder, left.paths[0]).read_text()) == (["project/checkpoint"], "ha")
+    unstored.UnstoredFolders(lab.folder / "host/jobs", 0).expire(lambda _: True)
+
+
+async def test_other_files_are_stored_or_stay_on_the_host_for_a_time(lab, monkeypatch):
+    monkeypatch.setattr(changes, "MAX_BYTES", 100)
+    script = """
+write("model", "m" * 200), write("../results/a", "beside"), write("~/runs/b", "home"), write("~/.cache/c", "cached")
+write(os.environ["TMPDIR"] + "/d", "linked"), os.symlink(os.environ["TMPDIR"] + "/d", "latest")
+"""
+    job = await lab.submit(await lab.start("host"), PREAMBLE + script)
+    [left] = (await job.wait()).unstored
+    assert await contents(job.stored) == {"_outside/home/runs/b": "home", "_outside/results/a": "beside"}
+    assert (sorted(left.paths), left.host) == (["project/latest", "project/model", "tmp/d"], "host")
+    assert (Path(left.folder, "project/model").read_text(), Path(left.folder, "tmp/d").read_text()) == (
+        "m" * 200,
+        "linked",
+    )
+    assert left.until == pytest.approx(time.time() + 7 * 86_400, abs=600)
+    assert left.describe() in await log_of(job)
+    folders, root = unstored.UnstoredFolders(lab.folder / "host/jobs", 1 << 20), Path(os.path.realpath(left.folder))
+    folders.expire()
+    assert root.exists()
+    monkeypatch.setattr(unstored, "RETAIN_S", 0)
+    folders.expire()
+    assert not root.exists()
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_restarted_node_stores_what_is_on_its_disk(lab, monkeypatch, is_cancelled):
+    monkeypatch.setattr(results, "STORE_S", 600)
+    host = await lab.start("host", data_dir=lab.folder / "data")
+    script = 'signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), write("late", "saved"), sys.exit())); wait()'
+    job = await lab.submit(host, PREAMBLE + script, restart="never")
+    await started(job)
+    if is_cancelled:
+        await job.cancel()
+    await lab.nodes.crash("host")
+    job = await (await lab.start("host", data_dir=lab.folder / "data")).jobs.get(job.id)
+    with pytest.raises(MeshError, match="cancelled" if is_cancelled else "--restart never"):
+        await job.wait()
+    assert await stored(job, "late") == {"late": "saved"}
+    await until(lambda: not list((lab.folder / "host").glob("[ju]*/*")))
+
+
+async def test_results_are_exchanged_with_the_release_that_concatenates_them(lab, monkeypatch):
+    monkeypatch.setattr(result_parts, "COPY_BYTES", 100)
+    host = await lab.start("host")
+    job = await lab.submit(host, PREAMBLE + 'write("new", "new"); sys.exit(1)')
+    await job.wait()
+    old = {"a": "a" * 1_100_000, "b": "", "c": "old"}
+    listed = Project([File(path, len(text), hashlib.sha256(text.encode()).digest()) for path, text in old.items()])
+    data = "".join(old.values()).encode()
+    written = [parts.json_part(parts.FILES, listed), Part(parts.FILE_CHUNKS, data[: 1 << 20])]
+    written.append(Part(parts.FILE_CHUNKS + 1, data[1 << 20 :]))
+    fence, reader = (await host.detached.store.fences())[job.id], JobReader.in_store(host.detached.store, job.id)
+    await host.detached.store.call(lambda store: store.put_copy(job.id, fence, written))
+    assert await contents(job.stored) == old | {"new": "new"}
+    await job.resume()
+    assert (await job.wait()).attempts == 2
+    assert await contents(reader) == old | {"new": "new"}
+    copy = msgspec.json.decode(await reader.part(parts.FILES), type=Project)
+    assert [one.path for one in copy.files] == ["MISSING-RESULTS.txt", "b", "c", "new"]
+    data = b"".join([one async for one in read_chunks(reader._read, parts.FILE_CHUNKS, 0, copy.size)])
+    assert data[copy.files[0].size :] == b"oldnew"
