@@ -28,6 +28,7 @@ class Attempt:
     writer: CopyWriter
     env: Mapping[str, str] = field(default_factory=dict)
     direct: Sequence[str] = ()
+    has_kept_files: bool = False  # it resumes from them, and so need not repeat the earlier requests
     dotenv_names: frozenset[str] = frozenset()
     folders: Mapping[str, Path] = field(default_factory=dict)
     notes: Path | None = None

@@ -65,7 +65,7 @@ class Snapshot:
 
 
 class Scanner:
-    """Compares a workspace with the submitted files. is_kept: whether a path is restored for the next attempt."""
+    """Compares a workspace with the submitted files. is_kept: whether a path is wanted even in a cache."""
 
     def __init__(self, root: Path, submitted: Project, is_kept: Callable[[str], bool] = lambda _: False) -> None:
         self.root = root

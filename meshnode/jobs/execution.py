@@ -32,6 +32,7 @@ from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.changes import Scanner
 from meshnode.jobs.evaluations import EvaluationFile
 from meshnode.jobs.job_secrets import unseal
+from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.log import PAGE_BYTES, JobLog
 from meshnode.jobs.notebooks import NOTEBOOK_PACKAGES, notebook_command
 from meshnode.jobs.parts import JobSpec, JobState, json_part
@@ -103,7 +104,7 @@ class Execution:
         self._gateway: AttemptGateway | None = None
         self._activity = "preparing its files and packages"
         self._is_finishing = False  # the command has ended, or is being ended
-        self._has_started = self._has_succeeded = False
+        self._has_started = self._has_succeeded = self._has_kept_files = False
         self._has_command_ended = asyncio.Event()
         self._is_over = asyncio.Event()
         self._counted_at = time.monotonic()
@@ -179,6 +180,7 @@ class Execution:
                 secrets=secrets,
                 env=spec.env,
                 direct=spec.direct,
+                has_kept_files=self._has_kept_files,
                 store=self._writer.store,
                 writer=self._writer,
                 dotenv_names=await asyncio.to_thread(defined_names, self._dotenv_files(project)),
@@ -293,16 +295,23 @@ class Execution:
     async def _open_results(self, project: Project) -> AttemptResults:
         number, stored = self._state.attempts, ResultParts(self._writer, self._run_id)
         await stored.load(number - 1)
-        folder = str(self._site.unstored.link(self._run_id, number))
-        report, scanner = (
-            UnstoredFiles(attempt=number, host=self._site.name, folder=folder),
-            Scanner(self._workspace.root, project),
-        )
+        kept, root, folders = KeptFiles(self._spec.keep), self._workspace.root, self._site.unstored
         try:
+            restored = await kept.restore(stored.read, stored.listed.files, root)
+            count = len(restored)
+            if any(one.attempt == number - 1 and one.count for one in stored.listed.unstored):
+                count += await asyncio.to_thread(
+                    kept.restore_unstored, Workspace(folders.link(self._run_id, number - 1)), root
+                )
             self._workspace.attempt = number
         except OSError as error:
             raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
-        return AttemptResults(stored, scanner, report, lambda text: self._log.add_note(f"warning: {text}"))
+        if count:
+            self._has_kept_files = True
+            self._log.add_note(f"restored {count:,} kept file{'s' if count > 1 else ''}")
+        report = UnstoredFiles(attempt=number, host=self._site.name, folder=str(folders.link(self._run_id, number)))
+        scanner = Scanner(root, project, kept.may_include)
+        return AttemptResults(stored, scanner, report, lambda text: self._log.add_note(f"warning: {text}"), restored)
 
     async def _finish_results(self, results: AttemptResults, storing: asyncio.Task[None]) -> None:
         self._activity = "storing its results"

@@ -41,6 +41,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     stdin: str = ""
     secrets: list[str] = []
     direct: list[str] = []
+    keep: list[str] = []
     tags: dict[str, str] = {}
     timeout_s: float | None = None
     restart: Restart = "always"

@@ -18,6 +18,7 @@ from meshnode.core.text.redaction import Redaction
 from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
+from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.parts import JobSpec, Restart
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
@@ -42,6 +43,7 @@ class JobOptions(TypedDict, total=False):
     reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
     by: who submitted it; by default, USER@HOST. stdin: the text that the command reads, for example with `input()`.
     direct: servers, as HOST or HOST:PORT, whose requests bypass the gateway, and so the budget and replay.
+    keep: files, folders or patterns that a restarted script gets back.
     exact_replay: replay no response to a request that had another time, random code or job folder.
     """
 
@@ -51,6 +53,7 @@ class JobOptions(TypedDict, total=False):
     secrets: Mapping[str, str]
     env: Mapping[str, str]
     direct: Sequence[str]
+    keep: Sequence[str]
     stdin: str
     timeout_s: float | None
     restart: Restart
@@ -60,7 +63,7 @@ class JobOptions(TypedDict, total=False):
     by: str | None
 
 
-class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`."""
 
     command: list[str]
@@ -71,6 +74,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     secrets: dict[str, str] = {}
     env: dict[str, str] = {}
     direct: list[str] = []
+    keep: list[str] = []
     stdin: str = ""
     timeout_s: float | None = None
     restart: Restart = "always"
@@ -115,13 +119,14 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidInput(f"timeout_s must be a number of seconds above 0, got {self.timeout_s}")
         if invalid := [one for one in self.direct if not _HOST.fullmatch(one)]:
             raise InvalidInput(f"{invalid[0]!r} is not a server for --direct; give HOST or HOST:PORT, without a path")
+        KeptFiles(self.keep)
         self._check_arguments()
 
     def _check_arguments(self) -> None:
         variables = self.env | self.secrets
         if invalid := [name for name in variables if not _VARIABLE.fullmatch(name)]:
             raise InvalidInput(f"{invalid[0].partition('=')[0]!r} cannot name a variable; use letters, digits and '_'")
-        words = [*self.command, self.stdin, *variables, *variables.values()]
+        words = [*self.command, self.stdin, *self.keep, *variables, *variables.values()]
         if any("\0" in word for word in words):
             raise InvalidInput("an argument or a variable contains a NUL character; remove it")
         if any(map(_UNDECODED.search, [*words, *self.tags, *self.tags.values(), self.reuse or "", self.by or ""])):
@@ -186,11 +191,21 @@ def package(
     known = known or ConfiguredSecrets()
     known.values.update(value for name, value in request.secrets.items() if name not in settings)
     project, excluded = scan_project(root, known, may_be_empty=True, secret_names=request.secrets)
-    request = msgspec.structs.replace(request, command=words, project=project)
+    request = msgspec.structs.replace(
+        request, command=words, project=project, keep=[_as_in_job(one, root) for one in request.keep]
+    )
     request.check()
     if words[0].startswith("./") and all(one.path != words[0][2:] for one in project.files):
         raise InvalidInput(f"{words[0]} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
     return Package(request, root, excluded)
+
+
+def _as_in_job(path: str, root: Path) -> str:
+    """Return how a job names a path of this machine. A shell has already expanded any `~`."""
+    for folder, name in ((root, "."), (Path(os.path.expanduser("~")), "~")):
+        if Path(path).is_relative_to(folder):
+            return f"{name}/{Path(path).relative_to(folder)}"
+    return path
 
 
 def _check_script_format(root: Path, words: list[str]) -> None:

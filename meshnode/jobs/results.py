@@ -32,16 +32,23 @@ class AttemptResults:
     """Stores an attempt's files. Those of earlier attempts stay until it replaces them. Methods raise StorageError.
 
     report: names the attempt and its host. warn: receives messages for the job's log.
+    restored: the files of earlier attempts that it began with.
     """
 
     def __init__(
-        self, stored: ResultParts, scanner: Scanner, report: UnstoredFiles, warn: Callable[[str], None]
+        self,
+        stored: ResultParts,
+        scanner: Scanner,
+        report: UnstoredFiles,
+        warn: Callable[[str], None],
+        restored: Collection[StoredFile] = (),
     ) -> None:
         self._stored = stored
         self._scanner = scanner
         self._report = report
         self._warn = warn
         self._files = {one.path: one for one in stored.listed.files}
+        self._files |= {one.path: replace(one, attempt=report.attempt) for one in restored}
         self._current: dict[str, Stamp] = {}  # of the files that are stored as they are
         self._seen: set[str] = set()  # by the previous scan
         self._has_run = False

@@ -3,6 +3,7 @@
     JOBS/RUN                      a link to the workspace, by which a restarted node finds it
     PARENT/meshnode-SEED/         the workspace; a job shares its seed with its reuses, so they get the same path
         project/  home/  tmp/
+        kept/                     restored for the next attempt
         .env                      ends the upward search of `load_dotenv()`
         owner                     the path of the link; locked by the node and the command's supervisor
         attempt                   its number, from the command's start until its last changes are stored
@@ -44,7 +45,7 @@ _TEMPORARY_PREFIX = "meshnode-job-"
 
 
 class Workspace:
-    """An attempt's folders under `root`. Each attempt starts with new ones, so that it behaves like the first."""
+    """An attempt's folders under `root`. Each attempt starts with new ones; see `kept_files` for what they get."""
 
     def __init__(self, link: Path) -> None:
         self._link = link
@@ -138,6 +139,7 @@ class Workspace:
         self._link.symlink_to(root)
         (root / ".env").write_bytes(outer_dotenv)
         (root / "home").mkdir(mode=0o700)
+        (root / "kept").mkdir()
         self.project.mkdir()
         if len(os.fsencode(root / "tmp")) <= MAX_TEMPORARY_LENGTH:
             (root / "tmp").mkdir(mode=0o700)
@@ -174,6 +176,7 @@ class Workspace:
             "USER": unix_user(),
             "HOME": str(self.root / "home"),
             "TMPDIR": str(self.temporary),
+            "MESHNODE_KEEP_DIR": str(self.root / "kept"),
             "PYTHONUNBUFFERED": "1",
             "PYTHONHASHSEED": str(seed),
             SEED_VARIABLE: str(seed),

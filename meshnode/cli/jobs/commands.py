@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     default="always",
     help="Whether to start an interrupted job again. Use never for a script with side effects. [always]",
 )
+@click.option("--keep", metavar="PATH", multiple=True, help="Restore this file or folder when the job restarts.")
 @click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job instead of paying for them.")
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times, random ids and paths match too.")
 @notify_option

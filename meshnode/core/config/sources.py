@@ -29,7 +29,7 @@ PREFIX = "MESHNODE_"
 CONFIG_FILE = "MESHNODE_CONFIG_FILE"
 #: MESHNODE_ variables that are not node settings.
 NON_SETTING_VARIABLES = frozenset(
-    {CONFIG_FILE, "MESHNODE_MESH_DIR", "MESHNODE_RUNTIME_DIR", "MESHNODE_RUNS", "MESHNODE_TLS_CA_FILE"}
+    {CONFIG_FILE, *(f"{PREFIX}{name}" for name in ("KEEP_DIR", "MESH_DIR", "RUNTIME_DIR", "RUNS", "TLS_CA_FILE"))}
 )
 #: Container variables (docker/README.md), which may also be set in a node's environment.
 _CONTAINER_VARIABLES = frozenset(f"{PREFIX}{name}" for name in ("APP_DIR", "APP_MOUNT", "IMAGE", "KEY", "PAGE_PORT"))

@@ -65,6 +65,7 @@ class AttemptGateway:
         self._opened_at = time.monotonic()
         self._journal = journal
         self._writer = attempt.writer
+        self._may_skip = attempt.has_kept_files
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(run=attempt.run_id)
         self._flights: dict[Flight, asyncio.Task[None]] = {}
@@ -219,7 +220,7 @@ class AttemptGateway:
 
     def _check_divergence(self) -> None:
         report = self.report
-        if report.requested and report.replayed < report.recorded and not report.has_diverged:
+        if report.requested and report.replayed < report.recorded and not (report.has_diverged or self._may_skip):
             report.has_diverged = True
             self._explaining = asyncio.create_task(self._matcher.explain())
 

@@ -89,3 +89,16 @@ def test_a_script_that_cannot_run_as_windows_saved_it_is_explained(tmp_path, nam
     (tmp_path / "project" / name).write_bytes(content)
     with pytest.raises(InvalidInput, match=message):
         package([name], None, {})
+
+
+@pytest.mark.parametrize("path", ["", "/etc/passwd", "..", "../../other", "~/../..", "../owner", "a\nb"])
+def test_a_kept_path_must_be_the_jobs_own(tmp_path, path):
+    with pytest.raises(InvalidInput, match="cannot keep"):
+        package(["true"], tmp_path, {"keep": [path]})
+
+
+def test_a_kept_path_of_this_machine_is_named_as_in_the_job(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (folder := tmp_path / "work").mkdir()
+    keep = [str(folder / "state"), str(tmp_path / "index"), "../results"]
+    assert package(["true"], folder, {"keep": keep}).request.keep == ["./state", "~/index", "../results"]

@@ -160,3 +160,22 @@ async def test_results_are_exchanged_with_the_release_that_concatenates_them(lab
     assert [one.path for one in copy.files] == ["MISSING-RESULTS.txt", "b", "c", "new"]
     data = b"".join([one async for one in read_chunks(reader._read, parts.FILE_CHUNKS, 0, copy.size)])
     assert data[copy.files[0].size :] == b"oldnew"
+
+
+async def test_a_restarted_script_gets_only_its_kept_files_back(lab, monkeypatch):
+    monkeypatch.setattr(changes, "MAX_BYTES", 1000)
+    script = """
+for path in ("lines", "state/lines", "a.ckpt", "~/.cache/index/lines", os.environ["MESHNODE_KEEP_DIR"] + "/lines"):
+    os.makedirs(os.path.dirname(path := os.path.expanduser(path)) or ".", exist_ok=True)
+    open(path, "a").write("x")
+if os.path.exists("state/large"):
+    os.unlink("state/large"), os.unlink("state/old"), sys.exit()
+write("state/large", "x" * 2000), write("state/old", "old"), sys.exit(1)
+"""
+    job = await lab.submit(await lab.start("host"), PREAMBLE + script, keep=["state/", "*.ckpt", "~/.cache/index"])
+    assert (await job.wait()).exit_code == 1
+    await job.resume()
+    assert (await job.wait()).exit_code == 0
+    kept = dict.fromkeys(["state/lines", "a.ckpt", "_outside/home/.cache/index/lines", "_kept/lines"], "xx")
+    assert await contents(job.stored) == kept | {"lines": "x"}
+    unstored.UnstoredFolders(lab.folder / "host/jobs", 0).expire(lambda _: True)
