@@ -2,20 +2,26 @@
 
 A write returns once every listed copy has it. A mirror that fails is removed from the record first, which a stale owner
 cannot do. A new mirror receives live writes while earlier data is backfilled, and is listed once it has everything.
+
+Without a leader no mirror can be removed, so writes cannot complete. A job's writer then waits instead of failing,
+because a script loses its work when it is stopped. It calls `confirm` before it spends.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
 
-from consensus.machines.runs import ClaimRun, Copy, RunRecord, SetCopies
+from consensus.machines.runs import ClaimRun, Command, Copy, RunRecord, SetCopies
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import WriteCopy
 from meshnode.detached.placement import Placement
-from meshnode.errors import InvalidInput, MeshError, StorageError
+from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, StorageError
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import Delta, Section, fence_of
 from meshnode.storage.runs import REUSED_ROWS
@@ -25,6 +31,8 @@ log = structlog.get_logger("meshnode.detached")
 WRITE_S = 10.0
 FENCE_S = 3.0  # short, because after a takeover the mirror is usually the dead owner
 RETRY_S = 1.0
+LEASE_S = 1.0  # how long a write proves that no successor is spending
+MAX_CONFIRMATIONS = 3  # a link on which every write outlasts the lease must not stop the job
 
 
 @dataclass
@@ -42,6 +50,11 @@ class CopyWriter:
         self.store = store
         self.is_handed_over = False
         self.is_lost = False  # the record has a later epoch
+        self.waits_for_leader = claimed.spec.kind == JOB
+        self.waiting: MeshError | None = None  # why writes are held
+        self._clock = asyncio.get_running_loop().time
+        self._lease_begins_at = self._lease_ends_at = self._write_began_at = -math.inf
+        self._confirming = asyncio.Lock()
         self._mesh = mesh
         self._placement = placement
         self._run_id, self._epoch = claimed.run_id, claimed.epoch
@@ -51,17 +64,51 @@ class CopyWriter:
         self._writing, self._syncing = asyncio.Lock(), asyncio.Lock()
         self._failure: str | None = None
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a write has been waiting for the mirror or for a leader."""
+        return self._writing.locked() and self._clock() > self._write_began_at + LEASE_S
+
     async def fence(self) -> None:
         """Fence the listed copies, so that they reject writes from earlier owners. Call before reading anything."""
         await self.store.write(self._run_id, fence_of(self._epoch), Delta())
         await self.write(Delta(), FENCE_S)
+        if self._epoch > 1:
+            self._lease_begins_at = self._clock() + LEASE_S  # when the predecessor's has ended
 
     async def write(self, delta: Delta, timeout_s: float = WRITE_S) -> None:
         """Make a delta durable in every listed copy."""
         async with self._writing:
+            self._write_began_at = self._clock()
             # The mirror comes first, so that a stale owner fails before it changes its own store.
             await self._send(self._mirror, delta, timeout_s)
             await self.store.write(self._run_id, fence_of(self._epoch), delta)
+            self._lease_ends_at = self._write_began_at + LEASE_S
+
+    async def confirm(self) -> None:
+        """Wait until this node is certainly the only owner that may spend, and can record it. Raises StorageError."""
+        async with self._confirming:
+            if (left_s := self._lease_begins_at - self._clock()) > 0:
+                await asyncio.sleep(left_s)
+            for _ in range(MAX_CONFIRMATIONS):
+                if self._clock() >= self._lease_ends_at:
+                    await self.write(Delta())
+            self.check()
+
+    async def propose(self, command: Callable[[], Command]) -> None:
+        """Commit a command, which is built again for each try. Raises MeshError."""
+        try:
+            while True:
+                try:
+                    await self._mesh.state.propose(command())
+                    return
+                except (NoLeader, OutcomeUnknown) as error:
+                    if not self.waits_for_leader or self._failure is not None:
+                        raise
+                    self.waiting = error
+                await asyncio.sleep(RETRY_S)
+        finally:
+            self.waiting = None
 
     async def maintain(self) -> None:
         """Replace lost mirrors until cancelled."""
@@ -129,7 +176,7 @@ class CopyWriter:
         async with self._writing:
             if self._mirror is mirror and not mirror.is_listed:
                 mirror.is_listed = True
-                await self._commit(mirror.sequence, (self._own, mirror.copy))
+                await self._commit((self._own, mirror.copy))
             mirror.is_synced = True
 
     async def _send(self, mirror: _Mirror | None, delta: Delta, timeout_s: float = WRITE_S) -> None:
@@ -147,12 +194,15 @@ class CopyWriter:
     async def _drop_mirror(self) -> None:
         mirror, self._mirror = self._mirror, None
         if mirror is not None and mirror.is_listed:
-            self._sequence += 1
-            await self._commit(self._sequence, (self._own,))
+            await self._commit((self._own,))
 
-    async def _commit(self, sequence: int, copies: tuple[Copy, ...]) -> None:
+    async def _commit(self, copies: tuple[Copy, ...]) -> None:
+        def command() -> SetCopies:
+            self._sequence += 1  # an earlier try may have been committed
+            return SetCopies(self._run_id, self._epoch, self._sequence, copies)
+
         try:
-            await self._mesh.state.propose(SetCopies(self._run_id, self._epoch, sequence, copies))
+            await self.propose(command)
         except asyncio.CancelledError:  # the list is now unknown
             self.close()
             raise

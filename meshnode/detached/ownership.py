@@ -40,6 +40,7 @@ from meshnode.errors import (
     TooLarge,
     WorkerCrashed,
 )
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.wind_down import WindDown, current_wind_down
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
@@ -50,6 +51,7 @@ log = structlog.get_logger("meshnode.detached")
 
 TICK_S = 0.5
 TAKEOVER_S = 5.0  # how long an owner may be silent
+REJOIN_S = 30.0  # how long a node that has just started may take to find a job's owner
 RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
 SWEEP_S = 2.0
 LOST_S = 20.0  # how long a node may be away before its copy of an inactive run is replaced
@@ -74,6 +76,7 @@ class _Owned:
     refusals: Sequence[BudgetRefusal] = ()
 
     def stop(self, grace_s: float) -> None:
+        self.writer.waits_for_leader = False
         if self.is_executing:
             self.progress.is_stopping = True
             self.wind_down.request(grace_s)
@@ -102,7 +105,7 @@ class RunOwnership:
         self._owned: dict[str, _Owned] = {}
         self.notified: dict[str, str] = {}
         self._away_since: dict[str, float] = {}
-        self._is_open = False
+        self._is_open, self._opened_at = False, 0.0
         self._is_closed = False
         mesh.serve(IdentifyStore, lambda _message, _caller: store.identify())
         mesh.serve(ReadCopy, lambda message, _caller: store.read(message.run_id, message.section, message.after))
@@ -113,7 +116,7 @@ class RunOwnership:
 
     async def watch_records(self) -> None:
         """Start and stop work as the records change, until cancelled."""
-        self._is_open = True
+        self._is_open, self._opened_at = True, asyncio.get_running_loop().time()
         while True:
             self._reconcile()
             await asyncio.sleep(TICK_S)
@@ -233,6 +236,9 @@ class RunOwnership:
             with suppress(MeshError):
                 if await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) is not None:
                     last_contact_at = clock()
+            is_rejoining = clock() - self._opened_at < REJOIN_S and self._state_of(record.owner) == "unknown"
+            if is_rejoining and record.spec.kind == JOB:
+                last_contact_at = clock()
             if clock() - last_contact_at > TAKEOVER_S:
                 break
             await asyncio.sleep(TICK_S)
@@ -266,7 +272,7 @@ class RunOwnership:
                 if writer.is_handed_over:
                     status, reason = "queued", ""
                 else:
-                    await self._mesh.state.propose(ReportRun(record.run_id, record.epoch, status, reason, done, score))
+                    await writer.propose(lambda: ReportRun(record.run_id, record.epoch, status, reason, done, score))
                 must_back_off = status == "queued" and bool(reason)
             else:
                 await writer.fence()

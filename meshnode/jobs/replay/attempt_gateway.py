@@ -73,7 +73,7 @@ class AttemptGateway:
         self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
-        self._sender = Sender(models, variables, self._interruption)
+        self._sender = Sender(models, variables, self._interruption, self._may_spend)
         listener = Listener(self._respond, models, variables, self._sender.offered)
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.report = ReplayReport(recorded=len(journal))
@@ -82,6 +82,8 @@ class AttemptGateway:
     @property
     def waiting(self) -> str | None:
         """Why requests are being held, if they are."""
+        if self._flights and self._writer.waiting is not None:
+            return f"holding its model requests: {self._writer.waiting}"
         for flight in self._flights:
             if flight.failure is not None:
                 return f"waiting out an outage: {self._codec.hide(str(flight.failure))}"
@@ -147,7 +149,7 @@ class AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
-            if flight.failure is not None or self._sender.waits(call.model):
+            if flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model):
                 # The client has timed out, so the script now has an error that a restart will undo.
                 self._interruption.report(Unreachable(self.waiting or "the script timed out during an outage"))
             raise
@@ -165,6 +167,15 @@ class AttemptGateway:
         return flight
 
     # The model's side.
+
+    async def _may_spend(self) -> bool:
+        """Hold a request until its response can be recorded. Return False if the attempt has lost the job."""
+        try:
+            await self._writer.confirm()
+        except MeshError as error:
+            self._interruption.report(error)
+            return False
+        return True
 
     async def _fly(self, call: Call, key: RequestKey, flight: Flight) -> None:
         try:

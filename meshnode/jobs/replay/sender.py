@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from urllib.parse import urlsplit
@@ -57,7 +57,14 @@ def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: b
 class Sender:
     """Sends requests with the mesh's provider keys or the job's own. offered: the mesh's models at the start."""
 
-    def __init__(self, models: Models, variables: JobVariables, interruption: Interruption) -> None:
+    def __init__(
+        self,
+        models: Models,
+        variables: JobVariables,
+        interruption: Interruption,
+        may_spend: Callable[[], Awaitable[bool]],
+    ) -> None:
+        self._may_spend = may_spend
         self._models = models
         self._own_models = models.with_keys(variables.provider_variables)
         self._named_servers = NamedServers(models)
@@ -85,6 +92,8 @@ class Sender:
         """Return the outcome for the script and, if it is a failure, its error. None if the attempt is stopping."""
         pause_s, is_server_well = 0.0, False
         while not (pause_s and self._interruption.is_stopping.is_set()) and self._interruption.error is None:
+            if not await self._may_spend():
+                break
             outcome = await self._send(call, flight)
             if isinstance(outcome, Answer) and outcome.status < 400:
                 return outcome, None
@@ -162,6 +171,7 @@ class Sender:
             pause_s <= FIRST_PAUSE_S
             or self._interruption.is_stopping.is_set()
             or (call := self._probes.get(model)) is None
+            or not await self._may_spend()
         ):
             return False
         outcome = await self._send(with_changes(call, reuse=False), Flight())

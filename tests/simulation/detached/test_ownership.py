@@ -28,7 +28,7 @@ MUTANTS = {
     "a failed mirror stays listed": (
         CopyWriter,
         "_commit",
-        lambda self, sequence, copies: commit(self, sequence, copies) if len(copies) > 1 else asyncio.sleep(0),
+        lambda self, copies: commit(self, copies) if len(copies) > 1 else asyncio.sleep(0),
     ),
 }
 
@@ -57,4 +57,31 @@ def test_takeover_needs_under_15_simulated_seconds(fault: str, seed: int) -> Non
         assert len(world.started) >= 2
 
     world = World(seed)
+    run(world.loop, scenario())
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.sweep
+def test_two_attempts_of_a_job_never_both_spend_or_store(seed: int) -> None:
+    simulate(seed, "job")
+
+
+@pytest.mark.slow
+def test_spending_without_confirmation_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CopyWriter, "confirm", lambda _: asyncio.sleep(0))
+    with pytest.raises(AssertionError, match="spends after"):
+        list(map(simulate, range(200), ["job"] * 200))
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sweep
+def test_a_job_keeps_its_attempt_while_the_only_voter_is_down(seed: int) -> None:
+    async def scenario() -> None:
+        await world.start()
+        await asyncio.sleep(3)
+        await world.fault("server", "b" if world.record.owner == "a" else "a", 60)
+        await asyncio.sleep(100)
+        assert (world.record.status, len(world.started), world.violations) == ("done", 1, [])
+
+    world = World(seed, "job")
     run(world.loop, scenario())

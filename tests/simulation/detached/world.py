@@ -175,6 +175,11 @@ class Node:
         world.started.append(world.loop.time())
         for index in [index for index in range(ROWS) if index not in self.disk.rows]:
             await asyncio.sleep(world.rng.uniform(0, world.row_s))
+            if world.kind == "job":
+                await writer.confirm()
+                if record.epoch < world.spending_epoch:
+                    world.violations.append(f"epoch {record.epoch} spends after epoch {world.spending_epoch}")
+                world.spending_epoch = max(world.spending_epoch, record.epoch)
             row = Finished(index, b"", float(record.epoch), False, b"")
             is_stale = record.epoch < world.writing_epoch
             await writer.write(Delta(rows=[row]))
@@ -191,7 +196,8 @@ class Node:
 
 
 class World:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, kind: str = "evaluation") -> None:
+        self.kind, self.spending_epoch, self.has_leader = kind, 0, True
         self.rng = rng = random.Random(seed)
         self.moves = random.Random(f"moves {seed}")
         self.loop = VirtualLoop()
@@ -200,7 +206,9 @@ class World:
         for name in rng.choice(("", "", "c", names)):  # nodes on one host, or with a database server
             self.disks[name] = self.disks["a"]
         self.members = {
-            (name, state): Member(name=name, node_id=name, state=state, address=f"{name}:1", format=NEWEST)
+            (name, state): Member(
+                name=name, node_id=name, state=state, address=f"{name}:1", format=NEWEST, accepts_apps=True
+            )
             for name in names
             for state in ("alive", "dead")
         }
@@ -236,7 +244,7 @@ class World:
         return [one for one in awake if self.is_linked(node, one) and self.is_linked(one, node)]
 
     def has_quorum(self, node: Node) -> bool:
-        return 2 * len(self.peers(node)) > len(self.nodes)
+        return self.has_leader and 2 * len(self.peers(node)) > len(self.nodes)
 
     def commit(self, command: Command) -> Any:
         self.log.append(command)
@@ -263,12 +271,14 @@ class World:
         copies = {self.disks[name].id: Copy(self.disks[name].id, name) for name in "ab"}
         for name in "ab":
             self.disks[name].fence, self.disks[name].has_inputs = 0, True
-        self.commit(CreateRun(RUN, RunSpec("evaluation", "qa", "exact", ROWS), tuple(copies.values())))
+        self.commit(CreateRun(RUN, RunSpec(self.kind, "qa", "exact", ROWS), tuple(copies.values())))
         self.nodes = {name: Node(self, name) for name in self.disks}
         self.spawn(self.gossip())
 
     async def fault(self, kind: str, name: str, seconds: float) -> None:
         cuts, crashed = set(), []
+        if kind == "server":  # the only voter
+            self.has_leader, kind = False, "crash"
         if kind in ("crash", "blackout"):
             crashed = [one for one in self.nodes.values() if not one.is_dead and (kind != "crash" or one.name == name)]
         elif kind == "pause":
@@ -284,7 +294,7 @@ class World:
         for node in crashed:
             node.crash()
         await asyncio.sleep(seconds)
-        self.cuts -= cuts
+        self.cuts, self.has_leader = self.cuts - cuts, True
         self.disks[name].is_full = False
         self.nodes.update({node.name: Node(self, node.name) for node in crashed})
         self.commit(ControlRun(RUN, "resume"))
@@ -292,9 +302,10 @@ class World:
     async def chaos(self) -> None:
         await self.start()
         self.is_calm, rng, faults = False, self.rng, []
+        more = ("server",) * 3 if self.kind == "job" else ()
         for _ in range(6):
             await asyncio.sleep(rng.uniform(0, 12))
-            kind = rng.choice(("crash", "pause", "isolate", "links") * 2 + ("blackout", "disk", "user"))
+            kind = rng.choice(("crash", "pause", "isolate", "links") * 2 + ("blackout", "disk", "user") + more)
             name = rng.choice((self.record.owner, self.record.copies[-1].node, rng.choice(list(self.nodes))))
             faults.append(self.spawn(self.fault(kind, name, rng.choice((0.2, 4, 9, 25)))))
         await asyncio.gather(*faults)
@@ -315,6 +326,6 @@ class World:
         )
 
 
-def simulate(seed: int) -> None:
-    world = World(seed)
+def simulate(seed: int, kind: str = "evaluation") -> None:
+    world = World(seed, kind)
     run(world.loop, world.chaos())
