@@ -269,6 +269,10 @@ class Execution:
             stdin=spec.stdin,
             workspace=workspace.root,
             lock=workspace.lock_descriptor,
+            if_orphaned=(
+                self._site.folder / self._run_id,
+                self._site.unstored.link(self._run_id, self._state.attempts),
+            ),
         )
 
     async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:

@@ -31,6 +31,7 @@ class Launch:
     """A command and its limits. writable: the folders whose total size `max_bytes` bounds.
 
     workspace: gets the list of unfinished files. lock: a descriptor that stays open until all processes have ended.
+    if_orphaned: the workspace's link, and where to move the workspace if the node has died.
     """
 
     command: Sequence[str]
@@ -42,6 +43,7 @@ class Launch:
     stdin: str = ""
     workspace: Path | None = None
     lock: int | None = None
+    if_orphaned: tuple[Path, Path] | None = None
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,7 @@ _PR_SET_CHILD_SUBREAPER = 36  # prctl(2)
 
 def main() -> None:
     """Supervise the command given on stdin."""
-    order = json.loads(sys.stdin.readline())
+    node, order = os.getppid(), json.loads(sys.stdin.readline())
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
     wakeups = _wake_on_signals()
@@ -63,10 +63,21 @@ def main() -> None:
         if unfinished and order["workspace"]:
             with contextlib.suppress(OSError), open(os.path.join(order["workspace"], "unfinished"), "w") as file:
                 json.dump([os.path.relpath(path, order["workspace"]) for path in unfinished], file)
+        if os.getppid() != node and order["if_orphaned"]:
+            _move_workspace(order["workspace"], *order["if_orphaned"])
         code = command.returncode if command.returncode is not None else -signal.SIGKILL
         ending = {"code": code if code >= 0 else 128 - code, "limit": limit}
     with contextlib.suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), json.dumps(ending).encode())
+
+
+def _move_workspace(root: str, link: str, target: str) -> None:
+    """Take the workspace out of /var/tmp, which the system may empty before the node returns."""
+    with contextlib.suppress(OSError):  # on another disk it stays, and the node finds it by its link
+        os.makedirs(os.path.dirname(target), mode=0o700, exist_ok=True)
+        os.rename(root, target)
+        os.utime(target)
+        os.unlink(link)
 
 
 def _file_with(text: str) -> IO[bytes]:

@@ -22,7 +22,7 @@ _collecting = threading.Lock()
 
 
 class UnstoredFolders:
-    """The links `unstored/RUN-ATTEMPT`, beside the folder `jobs`. max_bytes: bounds their workspaces together."""
+    """The folders `unstored/RUN-ATTEMPT`, beside `jobs`. max_bytes: bounds them together."""
 
     def __init__(self, jobs: Path, max_bytes: int) -> None:
         self._jobs = jobs

@@ -113,16 +113,23 @@ class Workspace:
         if descriptor is not None:
             os.close(descriptor)
 
-    def move(self, link: Path) -> None:
-        """Give the workspace another link and path, so that the next attempt can have these. Raises OSError."""
-        if link != self._link:
-            link.parent.mkdir(mode=0o700, exist_ok=True)
-            Workspace(link).remove()
-            self.root = self.root.rename(tempfile.mkdtemp(prefix="meshnode-unstored-", dir=self.root.parent))
-            (self.root / "owner").write_bytes(os.fsencode(link))
-            link.symlink_to(self.root)
-            self._link.unlink()
-            self._link = link
+    def move(self, target: Path) -> None:
+        """Move the workspace, so that the next attempt can have its link and path. Raises OSError.
+
+        If `target` is on another disk, it becomes a link.
+        """
+        if target != self._link:
+            target.parent.mkdir(mode=0o700, exist_ok=True)
+            Workspace(target).remove()
+            try:
+                self.root = self.root.rename(target).resolve()
+            except OSError:
+                self.root = self.root.rename(tempfile.mkdtemp(prefix="meshnode-unstored-", dir=self.root.parent))
+                (self.root / "owner").write_bytes(os.fsencode(target))
+                target.symlink_to(self.root)
+            self._link.unlink(missing_ok=True)
+            self._link = target
+        os.utime(target, follow_symlinks=False)
 
     def create(self, seed: int, outer_dotenv: bytes = b"") -> None:
         """Create and lock the empty folders, replacing those of an earlier attempt. Raises OSError."""
@@ -160,7 +167,7 @@ class Workspace:
     def _is_own(self) -> bool:
         """Whether `root` is this job's. If the system has cleaned it up, another job or user may have its name."""
         try:
-            if not self._link.is_symlink() and self._link.is_dir():  # an earlier release's workspace
+            if not self._link.is_symlink() and self._link.is_dir():  # it was moved here, or is an earlier release's
                 return True
             is_mine = self.root == self._link.readlink() and self.root.lstat().st_uid == os.geteuid()
             return is_mine and (self.root / "owner").read_bytes() == os.fsencode(self._link)
