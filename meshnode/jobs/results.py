@@ -21,6 +21,8 @@ from meshnode.workers import process_tree
 
 STORE_S = 2.0
 IDLE_FACTOR = 9  # storing takes at most a tenth of the time
+MAX_PAUSE_S = 60.0
+BYTES_PER_S = 50 << 20  # an estimate, since a write's own time includes any wait for a leader
 OPEN_S = 300.0  # a file that stays open for longer is not in the middle of one save
 BUFFER_BYTES = 8192  # a program writes this much with one system call
 LARGE_BYTES = 8 << 20
@@ -52,6 +54,7 @@ class AttemptResults:
         self._current: dict[str, Stamp] = {}  # of the files that are stored as they are
         self._seen: set[str] = set()  # by the previous scan
         self._has_run = False
+        self._work_s = 0.0  # of the latest round
         self._open: Collection[str] = ()
         self._open_at = 0.0
         self._open_since: dict[str, float] = {}
@@ -62,15 +65,12 @@ class AttemptResults:
         """Store the changes periodically while the command runs."""
         self._has_run = True
         await self._commit()
-        pause_s = STORE_S
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(has_ended.wait(), pause_s)
+                await asyncio.wait_for(has_ended.wait(), max(STORE_S, min(MAX_PAUSE_S, IDLE_FACTOR * self._work_s)))
                 return
-            began_at = time.monotonic()
             with suppress(StorageError):  # `finish` reports it if it lasts
                 await self._store_changes()
-            pause_s = max(STORE_S, IDLE_FACTOR * (time.monotonic() - began_at))
 
     async def finish(self, workspace: Workspace, folders: UnstoredFolders, *, has_succeeded: bool = False) -> None:
         """Store the last changes, and delete the workspace except for the files that could not be stored."""
@@ -86,10 +86,14 @@ class AttemptResults:
 
     async def _store_changes(self) -> dict[str, Stamp]:
         """Return the files that are not stored as they are now."""
+        began_at = time.monotonic()
         found, left = await asyncio.to_thread(self._scanner.changed_files)
         chosen = await asyncio.to_thread(within_limits, {path: one.size for path, one in found.items()})
         known = {one.digest: one for one in self._files.values()}
         changed = {path: stamp for path, stamp in found.items() if self._current.get(path) != stamp}
+        self._work_s = (
+            time.monotonic() - began_at + sum(changed[path].size for path in changed.keys() & chosen) / BYTES_PER_S
+        )
         left |= {path: stamp for path, stamp in changed.items() if path not in chosen}
         for path in sorted(changed.keys() & chosen, key=lambda path: (max(found[path].size, LARGE_BYTES), path)):
             if found[path].size > LARGE_BYTES:

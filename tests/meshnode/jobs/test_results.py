@@ -37,7 +37,7 @@ def wait():
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch, tmp_path):
+def quick(monkeypatch):
     monkeypatch.setattr(results, "STORE_S", 0.1)
     monkeypatch.setattr(results, "IDLE_FACTOR", 1)
 
