@@ -72,6 +72,11 @@ class Freshness:
         return "current" if self.is_synced and self._outage() is None else "stale"
 
     @property
+    def outage(self) -> str | None:
+        """Why the copy receives no updates, with the voters that are down. None if it does."""
+        return self._outage()
+
+    @property
     def problem(self) -> str | None:
         """A one-line reason why the copy is not current, or None if it is current."""
         if (level := self.level) == "current":

@@ -9,6 +9,7 @@ import msgspec
 from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.errors import MeshError
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh
 
@@ -119,9 +120,14 @@ def _reason(mesh: Mesh, record: RunRecord, polled: LiveProgress | MeshError | No
         return "waiting for the work in flight to finish"
     if record.status not in ACTIVE:
         return record.reason
+    outage = mesh.state.freshness.outage
     if isinstance(polled, LiveProgress):
+        if outage is not None and record.spec.kind == JOB:
+            return f"{outage}; it runs on, but its model requests, log and files may be held"
         return record.reason if polled.details is None else polled.details.get("waiting") or ""
     copies = ", ".join(node_name(mesh, copy.node) for copy in record.copies)
+    if outage is not None:
+        return f"no node can {'start it' if polled is None else 'take it over'}: {outage}"
     if polled is not None:
         return f"its coordinator is unreachable; waiting for a node with a copy ({copies})"
     return record.reason or f"waiting for a node with a copy ({copies}) to start it"

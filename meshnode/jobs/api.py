@@ -123,7 +123,7 @@ class Jobs:
         webhook = None if request.notify is None else webhook_part(request.notify)
         placement, keys = self._detached.placement.for_code(request.tags), self._site().keys
         if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
-            raise Unreachable(f"{no_host(request.tags)}, or add --here")
+            raise Unreachable(f"{no_host(self._mesh, request.tags)}, or add --here")
         run, reused = await self._new_run(request)
         spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
         deltas = _deltas(run, request, content, reused, keys)

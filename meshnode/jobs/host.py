@@ -107,7 +107,9 @@ class JobHost:
         while True:
             hosts = [one for one in self._placement.candidates() if can_run_code(one, tags)]
             reason = (
-                f"all job slots are taken on {', '.join(one.name for one in hosts[:5])}" if hosts else no_host(tags)
+                f"all job slots are taken on {', '.join(one.name for one in hosts[:5])}"
+                if hosts
+                else no_host(self._mesh, tags)
             )
             for host in sorted(hosts, key=lambda one: one.node_id != me):  # staying here saves copying the files
                 try:
@@ -132,8 +134,10 @@ class JobHost:
             await self._mesh.request(host.node_id, PollOwner(run_id, wake=True), timeout_s=REQUEST_S)
 
 
-def no_host(tags: dict[str, str]) -> str:
+def no_host(mesh: Mesh, tags: dict[str, str]) -> str:
     """Return the message for a mesh in which no host can run a job with these tags."""
     flags = "".join(f" --tag {name}={value}" for name, value in tags.items())
     which = "no host with these tags" if tags else "no host"
+    if down := [one.name for one in mesh.members() if one.state != "alive" and can_run_code(one, tags)]:
+        which = f"{', '.join(down[:5])} {'is' if len(down) == 1 else 'are'} down, and {which}"
     return f"{which} accepts jobs; start one with `meshnode start --mesh-key FILE --accept-apps DIR{flags}`"

@@ -75,7 +75,9 @@ def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine])
     token = box.json("invite")["token"]
     assert "down --leave" in laptop(f"join {token} --client", code=1)
     assert (Path(laptop.json("down --leave")["archive"]) / "mesh.key").exists()
-    assert "off: no jobs run here" in laptop(f"join {token} --client {laptop.flags}")
+    joined = laptop(f"join {token} --client {laptop.flags}")
+    assert "off: no jobs run here" in joined
+    assert "0 failures: while the only voter, server, is down" in " ".join(joined.split())
     wait_until(lambda: server.alive() == laptop.alive() == ["box", "laptop", "server"], "all three to meet")
 
     revoked = server.json("invite")["id"]

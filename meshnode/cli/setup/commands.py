@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 C = TypeVar("C", bound=Callable[..., Any])
 
+_VOTE_S = 5.0
 _ALL_FLAGS = "It also takes the other flags of `meshnode start`."
 
 
@@ -134,7 +135,7 @@ def join(
     except MeshError as error:
         raise MeshError(f"{error}. The mesh key is saved: retry with `meshnode up`, which needs no token") from None
     if node is not None:
-        _report(node, "joined the mesh", launch, as_json=as_json)
+        _report(node, "joined the mesh", launch, as_json=as_json, tolerance=_tolerance(node))
 
 
 @click.command()
@@ -213,7 +214,32 @@ def _with_port(address: str, default: str) -> str:
     return address if has_port(address) else join_address(address.strip("[]"), split_address(default)[1])
 
 
-def _report(node: LocalNode, outcome: str, launch: _Launch, *, as_json: bool) -> None:
+def _tolerance(node: LocalNode) -> tuple[int, str] | None:
+    """Return how many voters may fail, and that in words, once a node that has joined has had time to get a vote."""
+    deadline = time.monotonic() + _VOTE_S
+    while True:
+        status = get(node, "/status")
+        spare, votes = status.get("failure_tolerance"), status.get("votes", [])
+        is_final = spare is not None and (spare > 0 or len(votes) < 3)
+        if is_final or time.monotonic() > deadline:
+            break
+        time.sleep(0.2)
+    if spare is None:
+        return None
+    voters = [one["name"] for one in votes if one["votes"]]
+    if spare > 0:
+        return spare, f"{spare} failure{'s' if spare > 1 else ''} among the voters {', '.join(voters)}"
+    if len(voters) == 1:
+        return (
+            spare,
+            f"0 failures: while the only voter, {voters[0]}, is down, no job starts or moves; 3 servers tolerate 1",
+        )
+    return spare, f"0 failures: {status['durability']}"
+
+
+def _report(
+    node: LocalNode, outcome: str, launch: _Launch, *, as_json: bool, tolerance: tuple[int, str] | None = None
+) -> None:
     """Print what the running node does, above all whether it runs other people's code."""
     values = get(node, "/config")["values"]
     is_client = values["role"] == "client"
@@ -221,6 +247,7 @@ def _report(node: LocalNode, outcome: str, launch: _Launch, *, as_json: bool) ->
     models = sorted({one["model"] for one in get(node, "/models") if one["node_id"] == node.node_id})
     if as_json:
         identity = {"name": node.name, "mesh_id": node.mesh_id, "pid": node.pid, "role": values["role"]}
+        identity |= {"failure_tolerance": tolerance[0]} if tolerance else {}
         service_file = launch.service and str(launch.service.file)
         print_json(
             identity | {"accepts_apps": accepts_apps, "models": models, "dashboard": node.url, "service": service_file}
@@ -237,6 +264,7 @@ def _report(node: LocalNode, outcome: str, launch: _Launch, *, as_json: bool) ->
         {
             "accept apps": apps,
             **({} if is_client else {"models": offered}),
+            **({"tolerates": tolerance[1]} if tolerance else {}),
             "dashboard": f"{node.url}/",
             "runs": f"as the {service.manager} service {service.name}"
             if service

@@ -105,6 +105,7 @@ class ReadBarriers:
         applied: Callable[[], int],
         awaiting: Callable[[int], None] = lambda _: None,
     ) -> None:
+        self.outage: Callable[[], str | None] = lambda: None  # explains a timeout
         self._awaiting = awaiting
         self._read_index = ask
         self._applied = applied
@@ -237,9 +238,8 @@ class ReadBarriers:
             if deadline > now:
                 is_waiting = True
                 continue
-            future.set_exception(
-                NoLeader("no leader confirmed the read in time; retry, or read with consistency='stale'")
-            )
+            slow = "no leader confirmed the read in time; retry, or read with consistency='stale'"
+            future.set_exception(NoLeader(self.outage() or slow))
         self._sweeping = loop.call_later(SWEEP_S, self._sweep) if is_waiting else None
 
 

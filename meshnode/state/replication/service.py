@@ -134,6 +134,7 @@ class Replication:
         self._barriers = ReadBarriers(
             ask=self._read_index, applied=lambda: self._feed.applied_index, awaiting=self._on_awaiting
         )
+        self._barriers.outage = self._outage
         self.freshness = Freshness(self.follow, self._outage)
         self._history = MachineHistory(
             mesh, self.machine, self.freshness, data_dir, applied=lambda: self._feed.applied_index, changed=self._resync

@@ -7,14 +7,14 @@ import threading
 import pytest
 
 from consensus.machines.runs import ControlRun
-from meshnode.errors import InvalidInput, Unreachable
+from meshnode.errors import InvalidInput, NoLeader, Unreachable
 from meshnode.jobs import api
 from meshnode.jobs.changes import Scanner
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.request import package
 from meshnode.server.routes.detached_runs import _result_lines
 from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import started
+from tests.meshnode.jobs.test_jobs import reason_of, started
 from tests.support.waiting import until
 
 
@@ -88,3 +88,18 @@ async def test_a_foreground_job_without_files_restarts_after_an_outage(lab, monk
     job, error = await host.jobs.run_here(package(["echo", "hello"], lab.folder / "project", {}), output.append)
     assert (error, (await job.result()).attempts) == (None, 2)
     assert "".join(output).endswith("hello\n")
+
+
+@pytest.mark.slow
+async def test_a_wait_names_the_voter_that_is_down(lab):
+    server = await lab.start("server", data_dir=lab.folder / "data", tags={"gpu": "yes"})
+    box = await lab.start("box")
+    job = await lab.submit(server, tags={"gpu": "yes"})
+    await started(job)
+    job = await box.jobs.get(job.id)
+    await lab.nodes.crash("server")
+    assert "no node can take it over" in (await reason_of(job, "waiting for server")).reason
+    with pytest.raises(NoLeader, match="waiting for server"):
+        await box.mesh.state.barrier("linearizable", 0.1)
+    with pytest.raises(Unreachable, match="server is down"):
+        await lab.submit(box, tags={"gpu": "yes"})
