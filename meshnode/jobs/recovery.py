@@ -43,7 +43,8 @@ async def recover_files(folders: UnstoredFolders, run_id: str, writer: CopyWrite
 
 async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: DetachedRuns) -> None:
     """Recover the files of inactive jobs that have a copy here, and delete expired workspaces, until cancelled."""
-    clock, expired_at, tried = asyncio.get_running_loop().time, -EXPIRE_S, set()
+    clock, expired_at = asyncio.get_running_loop().time, -EXPIRE_S
+    tried: set[str] = set()
     while True:
         await asyncio.to_thread(folders.collect)
         records = {one.run_id: one for one in mesh.state.machine.runs} if mesh.state.freshness.is_synced else {}
