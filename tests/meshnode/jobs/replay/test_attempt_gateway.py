@@ -230,8 +230,13 @@ async def test_a_broken_stream_restarts_the_job_but_not_for_ever(job: Job) -> No
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_a_fenced_attempt_gets_no_response_and_cannot_spend(job: Job, stream: bool) -> None:
+@pytest.mark.parametrize(("lease_s", "paid"), [(600, 1), (1e-9, 0)])
+async def test_a_fenced_attempt_gets_no_response_and_cannot_spend(
+    job: Job, stream: bool, lease_s: float, paid: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshnode.detached.copy_writer.LEASE_S", lease_s)
     async with job.attempt() as gateway:
+        await gateway._writer.confirm()
         await job.store.write(RUN, fence_of(9), Delta())
         requests = [asyncio.create_task(chat(gateway, stream=stream))]
         assert isinstance(await gateway.interrupted(), StorageError)
@@ -239,7 +244,7 @@ async def test_a_fenced_attempt_gets_no_response_and_cannot_spend(job: Job, stre
         done, _ = await asyncio.wait(requests, timeout=0.2)
         await stop(*requests)
     assert not done
-    assert len(job.server.asked) == 1
+    assert len(job.server.asked) == paid
 
 
 async def test_secrets_stay_out_of_rows_and_come_back_in_replay(job: Job) -> None:
