@@ -40,6 +40,7 @@ from meshnode.errors import (
     TooLarge,
     WorkerCrashed,
 )
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.wind_down import WindDown, current_wind_down
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
@@ -50,6 +51,7 @@ log = structlog.get_logger("meshnode.detached")
 
 TICK_S = 0.5
 TAKEOVER_S = 5.0  # how long an owner may be silent
+REJOIN_S = 30.0  # how long a node that has just started may take to find a job's owner
 RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
 SWEEP_S = 2.0
 LOST_S = 20.0  # how long a node may be away before its copy of an inactive run is replaced
@@ -60,6 +62,7 @@ RESUMES = "; the run resumes by itself once that budget has room"
 
 #: Runs the engine to the end, writing through the writer and updating the progress.
 Execute: TypeAlias = Callable[[RunRecord, CopyWriter, LiveProgress], Coroutine[Any, Any, None]]
+Amend: TypeAlias = Callable[[CopyWriter], Coroutine[Any, Any, None]]
 Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
 
 
@@ -70,12 +73,14 @@ class RunPaused(MeshError):
 @dataclass
 class _Owned:
     epoch: int
+    writer: CopyWriter
     progress: LiveProgress
     wind_down: WindDown
     is_executing: bool
     refusals: Sequence[BudgetRefusal] = ()
 
     def stop(self, grace_s: float) -> None:
+        self.writer.waits_for_leader = False
         if self.is_executing:
             self.progress.is_stopping = True
             self.wind_down.request(grace_s)
@@ -83,6 +88,7 @@ class _Owned:
     def follow(self, record: RunRecord) -> None:
         """Stop executing if the record says so."""
         if record.epoch > self.epoch or record.status == "deleted":
+            self.writer.is_lost = True
             self.stop(0.0)
         elif record.epoch == self.epoch and record.status != "running":
             self.stop(CANCEL_GRACE_S if record.status == "cancelled" else PAUSE_GRACE_S)
@@ -103,7 +109,7 @@ class RunOwnership:
         self._owned: dict[str, _Owned] = {}
         self.notified: dict[str, str] = {}
         self._away_since: dict[str, float] = {}
-        self._is_open = False
+        self._is_open, self._opened_at = False, 0.0
         self._is_closed = False
         mesh.serve(IdentifyStore, lambda _message, _caller: store.identify())
         mesh.serve(ReadCopy, lambda message, _caller: store.read(message.run_id, message.section, message.after))
@@ -114,7 +120,7 @@ class RunOwnership:
 
     async def watch_records(self) -> None:
         """Start and stop work as the records change, until cancelled."""
-        self._is_open = True
+        self._is_open, self._opened_at = True, asyncio.get_running_loop().time()
         while True:
             self._reconcile()
             await asyncio.sleep(TICK_S)
@@ -140,6 +146,20 @@ class RunOwnership:
     def claim(self, record: RunRecord) -> None:
         """Start to become the owner of an inactive run, and to update its copies."""
         self._start(record, self._own)
+
+    async def amend(self, record: RunRecord, write: Amend) -> bool:
+        """Claim an inactive run in order to write to it, and return whether that has succeeded."""
+        is_written = False
+
+        async def write_once(writer: CopyWriter) -> None:
+            nonlocal is_written
+            await write(writer)
+            is_written = True
+
+        self._start(record, lambda seen: self._own(seen, write_once))
+        if (task := self._tasks.get(record.run_id)) is not None:
+            await asyncio.wait([task], timeout=LOST_S)
+        return is_written
 
     def drain(self) -> None:
         """Claim no more runs, and give up each owned one once its rows in flight have finished."""
@@ -220,6 +240,9 @@ class RunOwnership:
             with suppress(MeshError):
                 if await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) is not None:
                     last_contact_at = clock()
+            is_rejoining = clock() - self._opened_at < REJOIN_S and self._state_of(record.owner) == "unknown"
+            if is_rejoining and record.spec.kind == JOB:
+                last_contact_at = clock()
             if clock() - last_contact_at > TAKEOVER_S:
                 break
             await asyncio.sleep(TICK_S)
@@ -229,7 +252,7 @@ class RunOwnership:
         if not self._is_closed:
             await self._own(record)
 
-    async def _own(self, seen: RunRecord) -> None:
+    async def _own(self, seen: RunRecord, amend: Amend | None = None) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""
         await self._store.read(seen.run_id, "history")  # do not claim with a broken store
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
@@ -237,7 +260,7 @@ class RunOwnership:
         assert isinstance(record, RunRecord)
         writer = CopyWriter(self._mesh, self._store, self._placement.of(record), record)
         progress, is_running = LiveProgress(record.done, record.score), record.status == "running"
-        owned = self._owned[record.run_id] = _Owned(record.epoch, progress, WindDown(record.run_id), is_running)
+        owned = self._owned[record.run_id] = _Owned(record.epoch, writer, progress, WindDown(record.run_id), is_running)
         if self._is_closed:  # a drain began during the claim
             owned.stop(0.0)
         stored = StatusWriter(record, writer, progress, lambda: self.notified.get(record.run_id))
@@ -253,11 +276,13 @@ class RunOwnership:
                 if writer.is_handed_over:
                     status, reason = "queued", ""
                 else:
-                    await self._mesh.state.propose(ReportRun(record.run_id, record.epoch, status, reason, done, score))
+                    await writer.propose(lambda: ReportRun(record.run_id, record.epoch, status, reason, done, score))
                 must_back_off = status == "queued" and bool(reason)
             else:
                 await writer.fence()
                 await stored.begin()
+                if amend is not None:
+                    await amend(writer)
                 await writer.sync()
             await self._mesh.state.barrier("linearizable")  # avoids claiming the outdated record again
         finally:

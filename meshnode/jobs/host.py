@@ -17,6 +17,7 @@ from meshnode.detached.placement import Placement, can_run_code
 from meshnode.errors import MeshError, Unreachable
 from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.reader import JobReader
+from meshnode.jobs.recovery import recover_files
 from meshnode.mesh import Member, Mesh, Request
 
 log = structlog.get_logger("meshnode.jobs")
@@ -81,6 +82,7 @@ class JobHost:
     async def execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
         """Wait for a slot, and run one attempt in it."""
         job = JobReader.in_store(writer.store, record.run_id)
+        await recover_files(self._site().unstored, record.run_id, writer)
         if (state := await job.state()).exit_code == 0 and not state.is_running:
             live.done = state.replay.recorded + state.replay.requested
             return  # a pause or a crash came between the command's success and its report
@@ -105,7 +107,9 @@ class JobHost:
         while True:
             hosts = [one for one in self._placement.candidates() if can_run_code(one, tags)]
             reason = (
-                f"all job slots are taken on {', '.join(one.name for one in hosts[:5])}" if hosts else no_host(tags)
+                f"all job slots are taken on {', '.join(one.name for one in hosts[:5])}"
+                if hosts
+                else no_host(self._mesh, tags)
             )
             for host in sorted(hosts, key=lambda one: one.node_id != me):  # staying here saves copying the files
                 try:
@@ -130,8 +134,10 @@ class JobHost:
             await self._mesh.request(host.node_id, PollOwner(run_id, wake=True), timeout_s=REQUEST_S)
 
 
-def no_host(tags: dict[str, str]) -> str:
+def no_host(mesh: Mesh, tags: dict[str, str]) -> str:
     """Return the message for a mesh in which no host can run a job with these tags."""
     flags = "".join(f" --tag {name}={value}" for name, value in tags.items())
     which = "no host with these tags" if tags else "no host"
+    if down := [one.name for one in mesh.members() if one.state != "alive" and can_run_code(one, tags)]:
+        which = f"{', '.join(down[:5])} {'is' if len(down) == 1 else 'are'} down, and {which}"
     return f"{which} accepts jobs; start one with `meshnode start --mesh-key FILE --accept-apps DIR{flags}`"

@@ -68,6 +68,7 @@ class AttemptGateway:
         self._opened_at = time.monotonic()
         self._journal = journal
         self._writer = attempt.writer
+        self._may_skip = attempt.has_kept_files
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(run=attempt.run_id)
         self._terms = attempt.terms
@@ -76,7 +77,7 @@ class AttemptGateway:
         self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
-        self._sender = Sender(models, variables, self._interruption)
+        self._sender = Sender(models, variables, self._interruption, self._may_spend)
         listener = Listener(self._respond, models, variables, self._sender.offered, self._count_failure)
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.report = ReplayReport(recorded=len(journal))
@@ -86,6 +87,8 @@ class AttemptGateway:
     @property
     def waiting(self) -> str | None:
         """Why requests are being held, if they are."""
+        if self._flights and self._writer.waiting is not None:
+            return f"holding its model requests: {self._writer.waiting}"
         for flight in self._flights:
             if flight.failure is not None:
                 return f"waiting out an outage: {self._codec.hide(str(flight.failure))}"
@@ -101,6 +104,10 @@ class AttemptGateway:
         return await budget_error_on_hosts(
             self._mesh, self._origin.run, time.monotonic() - self._opened_at, asks_all=asks_all
         )
+
+    def stop_spending(self) -> None:
+        """Hold all new requests, while the script saves its work."""
+        self._interruption.is_stopping.set()
 
     async def aclose(self) -> None:
         """Close the listener, and record the responses that are still on their way."""
@@ -148,7 +155,7 @@ class AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
-            if flight.failure is not None or self._sender.waits(call.model):
+            if flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model):
                 # The client has timed out, so the script now has an error that a restart will undo.
                 self._interruption.report(Unreachable(self.waiting or "the script timed out during an outage"))
             raise
@@ -166,6 +173,15 @@ class AttemptGateway:
         return flight
 
     # The model's side.
+
+    async def _may_spend(self) -> bool:
+        """Hold a request until its response can be recorded. Return False if the attempt has lost the job."""
+        try:
+            await self._writer.confirm()
+        except MeshError as error:
+            self._interruption.report(error)
+            return False
+        return True
 
     async def _fly(self, call: Call, key: RequestKey, flight: Flight) -> None:
         try:
@@ -234,7 +250,7 @@ class AttemptGateway:
 
     def _check_divergence(self) -> None:
         report = self.report
-        if report.requested and report.replayed < report.recorded and not report.has_diverged:
+        if report.requested and report.replayed < report.recorded and not (report.has_diverged or self._may_skip):
             report.has_diverged = True
             self._explaining = asyncio.create_task(self._matcher.explain())
 
