@@ -53,10 +53,6 @@ def _environments_by_psutil() -> Iterator[tuple[int, list[bytes]]]:
             yield process.pid, [os.fsencode(f"{name}={text}") for name, text in (process.info["environ"] or {}).items()]
 
 
-if __name__ == "__main__":
-    kill_marked(sys.argv[1])
-
-
 def open_for_writing(root: os.PathLike[str]) -> set[str]:
     """Return the files below a folder that this process's descendants have open for writing, relative to it.
 
@@ -69,3 +65,7 @@ def open_for_writing(root: os.PathLike[str]) -> set[str]:
         with contextlib.suppress(psutil.Error):
             paths |= {one.path for one in process.open_files() if getattr(one, "mode", "r") != "r"}
     return {path.removeprefix(prefix) for path in paths if path.startswith(prefix)}
+
+
+if __name__ == "__main__":
+    kill_marked(sys.argv[1])
