@@ -44,6 +44,7 @@ class ReplayReport(msgspec.Struct):
     has_diverged: it sent other requests than the earlier attempts did. failed: requests that ended in an error.
     masked: replayed responses whose request had another time, random code or job folder. difference: if it has
     diverged, a heading and a diff of its first new request against the nearest recorded one.
+    may_repeat_samples: it had kept files and repeats a request, so it may have got responses that it had used before.
     """
 
     recorded: int = 0
@@ -53,6 +54,7 @@ class ReplayReport(msgspec.Struct):
     failed: int = 0
     masked: int = 0
     difference: str = ""
+    may_repeat_samples: bool = False
 
 
 @dataclass

@@ -366,6 +366,9 @@ class Execution:
         if gateway is not None:
             if gateway.report.has_diverged and not state.replay.has_diverged:
                 self._log.add_note(_DIVERGED)
+            if gateway.report.may_repeat_samples and not state.replay.may_repeat_samples:
+                state.warning = _REPEATED_SAMPLES
+                self._log.add_note(f"warning: {_REPEATED_SAMPLES}")
             state.replay = replace(gateway.report)
             self._live.done = state.replay.recorded + state.replay.requested
         self._live.score = self._evaluations.summary.get("score")
@@ -410,6 +413,10 @@ class Execution:
 _UNSEEN = (
     "no model response was recorded, so the budget did not apply to any; if the job called a model, it bypassed the "
     "gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
+)
+_REPEATED_SAMPLES = (
+    "the script got its kept files back and sends equal requests; if it skipped finished samples, replay gave it those "
+    "again: put each sample's number in its request, for example as the seed"
 )
 _DIVERGED = (
     "warning: the script sends other requests than before, so it pays for them again; "

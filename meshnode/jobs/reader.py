@@ -38,7 +38,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
 
     files: of all attempts. unstored: the files that are not among them, and where they are.
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
-    warning: a reason to doubt its budget, if there is one. totals: of all attempts.
+    warning: a reason to doubt its budget or result, if there is one. totals: of all attempts.
     """
 
     run: str

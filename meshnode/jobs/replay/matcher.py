@@ -48,11 +48,14 @@ class Matcher:
         self._claim_s = claim_s
         self._upstreams: dict[str, set[str]] = {}  # by model, as of its first replayed request
         self._recent: dict[bytes, int] = {}  # row indexes, until the client's cache surely has their responses
+        self._has_kept_files = attempt.has_kept_files
+        self._samples: set[bytes] = set()  # the uncached requests that were replayed to a script with kept files
         self._first_miss: tuple[RequestKey, str] | None = None  # and why a matching row was rejected
 
     async def find(self, key: RequestKey) -> Answer | None:
         """Return a recorded response, with this attempt's own values. Raises MeshError if a row cannot be read."""
         journal, report, rejection = self._journal, self._report, ""
+        report.may_repeat_samples |= key.exact in self._samples
         while (claimed := await self._claim(key)) is not None:
             index, is_counted = claimed
             row = await journal.read(index)
@@ -74,6 +77,9 @@ class Matcher:
                     report.replayed += 1
                     report.masked += is_masked
                     self.new_in_a_row = 0
+                    if self._has_kept_files and not key.is_cached:
+                        self._samples.add(key.exact)
+                        report.may_repeat_samples |= journal.has(key.exact)
                 return recording.answer(body)
             self._recent.pop(key.raw + key.caller, None)
         if self._first_miss is None and report.replayed < report.recorded:

@@ -126,3 +126,20 @@ async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):  # noqa: F
         for user, expected in (("alice", job), ("bob", newer), ("carol", newer)):
             with acting_as(Actor("node-token", claimed_user=user)):
                 assert (await other.jobs.get("last")).id == expected.id
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("prompt", "warns"), [('"same"', True), ("str(trial)", False)])
+async def test_a_script_that_resumes_among_equal_requests_is_warned(lab, prompt, warns):  # noqa: F811
+    script = f"""
+done = os.path.join(os.environ["MESHNODE_KEEP_DIR"], "done")
+for trial in (2, 3) if os.path.exists(done) else (0, 1):
+    ask({prompt})
+open(done, "w").write("2")
+sys.exit(trial == 1)
+"""
+    async with Stub(chat_handler("a")) as stub:
+        job = await lab.submit(await lab.start("host", models={"small": {"base": stub.base}}), ASK + script)
+        assert not (await job.wait()).warning
+        await job.resume()
+        assert ("finished samples" in (await job.wait()).warning) == warns
