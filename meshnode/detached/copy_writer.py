@@ -24,7 +24,6 @@ from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, S
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import Delta, Section, fence_of
-from meshnode.storage.runs import REUSED_ROWS
 
 log = structlog.get_logger("meshnode.detached")
 
@@ -166,8 +165,7 @@ class CopyWriter:
         for section in sections:
             after: int | None = -(2**31)  # some parts have negative numbers
             if section == "rows" and mirror.is_listed:  # it has had the reused rows since before it was listed
-                run = await self.store.call(lambda store: store.load_run(self._run_id))
-                after = run.settings[REUSED_ROWS] - 1 if run.settings.get(REUSED_ROWS) else after
+                after = reused - 1 if (reused := await self.store.reused_rows(self._run_id)) else after
             while after is not None and self._mirror is mirror:
                 async with self._writing:
                     page = await self.store.read(self._run_id, section, after)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 from meshnode.errors import Closed, ConfigError, StorageError
 from meshnode.storage import default_url
 from meshnode.storage.copies import Delta, Section, StoreInfo
+from meshnode.storage.runs import REUSED_ROWS
 
 if TYPE_CHECKING:
     from meshnode.storage.sql_copies import SqlCopies
@@ -58,6 +59,11 @@ class LocalStore:
     async def share_rows(self, run_id: str, source: str, limit: int) -> int:
         """Give a new run the rows of another, and return the last index; see `SqlCopies.share_rows`."""
         return await self.call(lambda store: store.share_rows(run_id, source, limit))
+
+    async def reused_rows(self, run_id: str) -> int:
+        """Return the index at which a run's own rows begin, after those of the run that it reuses."""
+        run = await self.call(lambda store: store.load_run(run_id))
+        return int(run.settings.get(REUSED_ROWS) or 0)
 
     async def fences(self) -> dict[str, int]:
         """Return the fencing token of each copy."""

@@ -161,6 +161,10 @@ class Node:
             return Delta(rows=[row for index, row in sorted(self.disk.rows.items()) if index > after][:10])
         return Delta(parts=[INPUTS] if section == "parts" and after < 0 and self.disk.has_inputs else [])
 
+    async def reused_rows(self, _run: str) -> int:
+        await self.step()
+        return 0
+
     async def discard(self, _run: str, fence: int) -> None:
         await self.step()
         if self.disk.fence is not None and self.disk.fence <= fence:
