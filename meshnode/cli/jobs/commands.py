@@ -44,7 +44,9 @@ if TYPE_CHECKING:
     "--env-file", "env_files", metavar="FILE", type=FILE, multiple=True, help="Pass its variables as secrets."
 )
 @click.option("--env", metavar="NAME=VALUE", multiple=True, help="Set a variable that is not secret.")
-@click.option("--direct", metavar="HOST", multiple=True, help="Leave requests to this server out of budget and replay.")
+@click.option(
+    "--direct", metavar="SERVER", multiple=True, help="Leave requests to this server out of budget and replay."
+)
 @click.option("--input", "stdin", metavar="TEXT", multiple=True, help="A line for input() to read; repeat for more.")
 @click.option("--timeout", metavar="DURATION", help="End the command after this long, such as 90, 30m or 12h.")
 @click.option(
