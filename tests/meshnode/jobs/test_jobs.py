@@ -116,6 +116,7 @@ sys.exit(7)
         await job.wait()
 
 
+@pytest.mark.slow
 async def test_a_reuse_has_the_same_folder_and_names_changed_packages(lab, monkeypatch):
     host = await lab.start("host")
     (lab.folder / "project/.env").write_text("MODEL=small\nSEARCH_API_KEY=made-up")
@@ -163,6 +164,7 @@ async def test_a_job_with_side_effects_restarts_only_on_request(lab):
     assert (await job.wait()).attempts == 2
 
 
+@pytest.mark.slow
 async def test_jobs_queue_for_a_slot_and_move_to_a_host_with_room(lab):
     node = await lab.start("a", job_slots=1)
     first = await lab.submit(node)

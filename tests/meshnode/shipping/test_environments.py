@@ -81,6 +81,7 @@ LOCK = "[[package]]\nname = 'greeting'\nversion = '1'"
     ],
     ids=range(8),
 )
+@pytest.mark.slow
 async def test_other_tools_pins_are_honored(run, files):
     assert (await run("a", {"tune.py": SHOW} | files))[0] == "1"
 
@@ -113,6 +114,7 @@ def test_conda_versions():
     assert conda_requirements(text, "") == (["a==2.9.post0", "b>=1,<2", "c==1.2.*", "torch==2.*"], "3.12.1", ["zmq"])
 
 
+@pytest.mark.slow
 async def test_later_attempts_get_the_first_versions_or_a_warning(run, tmp_path):
     files = {"lab/requirements.txt": "greeting", "lab/.python-version": "3.99"}
     folder, cache = write_files(tmp_path / "a", files), ProjectCache(tmp_path / "cache")
@@ -131,6 +133,7 @@ async def test_later_attempts_get_the_first_versions_or_a_warning(run, tmp_path)
     assert (await build(Versions("of another list", {"greeting": "1"}))).versions == first.versions
 
 
+@pytest.mark.slow
 async def test_lock_pins_the_versions(run, tmp_path):
     write_wheel(tmp_path / "old", "greeting", "1")
     folder = write_files(tmp_path / "a", {"pyproject.toml": PROJECT.format("greeting")})
@@ -139,6 +142,7 @@ async def test_lock_pins_the_versions(run, tmp_path):
     assert (await run("a", {"tune.py": SHOW}))[0] == "1"
 
 
+@pytest.mark.slow
 async def test_change_in_an_included_file_builds_a_new_environment(run):
     for version in "12":
         files = {"tune.py": SHOW, "requirements.txt": "-r more/base.txt", "more/base.txt": f"greeting=={version}"}
@@ -156,6 +160,7 @@ async def test_installed_project_is_imported_from_its_own_checkout(run):
         assert (output, bool(log)) == (name, name == "a")
 
 
+@pytest.mark.slow
 async def test_copied_local_package_follows_its_source(run):
     for name in "ab":
         files = {"lib/pyproject.toml": PACKAGE, "lib/src/tuner/__init__.py": f"print({name!r})"}
@@ -224,6 +229,7 @@ async def test_a_jobs_own_pip_gets_the_hosts_indexes_without_passwords(run, tmp_
     assert "hunter22" not in output
 
 
+@pytest.mark.slow
 async def test_notebook_streams_its_output_and_leaves_a_copy_after_a_failure(tmp_path):
     sources = ["import helper; print(helper.NAME)", "int(input('n?')) * 7", "input()", "print('never')"]
     stale = [{"output_type": "stream", "name": "stdout", "text": "stale"}]
