@@ -7,6 +7,7 @@ import stat
 import time
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -135,7 +136,7 @@ class AttemptResults:
             return path in self._open
         if self._open_at < max(seen.stamp.changed_ns / 1e9, time.time() - STORE_S / 2):
             self._open_at = time.time()
-            self._open = await asyncio.to_thread(process_tree.open_for_writing, self._scanner.root)
+            self._open = await asyncio.to_thread(_being_written, self._scanner.root)
             self._open_since = {one: self._open_since.get(one, self._open_at) for one in self._open}
         if path in self._open:
             if self._open_at - self._open_since[path] > OPEN_S and path in self._files:
@@ -173,6 +174,11 @@ class AttemptResults:
         if self._has_succeeded and not self._report.is_final and not self._report.count:
             needed.append(self._report)
         await self._stored.commit(self._files.values(), needed[-MAX_REPORTS:])
+
+
+def _being_written(root: Path) -> set[str]:
+    """Return the open files, and those of processes that are being killed. The order leaves no gap between them."""
+    return {*process_tree.open_for_writing(root), *Workspace(root).unfinished_files()}
 
 
 async def _once(data: bytes) -> AsyncIterator[bytes]:

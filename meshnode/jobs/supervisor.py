@@ -22,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Collection
 from typing import IO, Any
 
 import psutil
@@ -59,10 +60,7 @@ def main() -> None:
         try:
             limit, may_save = _watch(command, limits, wakeups)
         finally:
-            unfinished = _end_tree(command, limits, order["grace_s"] if may_save else SHORT_GRACE_S)
-        if unfinished and order["workspace"]:
-            with contextlib.suppress(OSError), open(os.path.join(order["workspace"], "unfinished"), "w") as file:
-                json.dump([os.path.relpath(path, order["workspace"]) for path in unfinished], file)
+            _end_tree(command, limits, order["grace_s"] if may_save else SHORT_GRACE_S, order["workspace"])
         if os.getppid() != node and order["if_orphaned"]:
             _move_workspace(order["workspace"], *order["if_orphaned"])
         code = command.returncode if command.returncode is not None else -signal.SIGKILL
@@ -182,27 +180,59 @@ def _reap(command: subprocess.Popen[bytes]) -> bool:
             command.returncode = os.waitstatus_to_exitcode(status)
 
 
-def _end_tree(command: subprocess.Popen[bytes], limits: _Limits, grace_s: float) -> set[str]:
-    """End all processes, and return the files that they were writing if a signal has killed them."""
-    unfinished, is_killed = _open_for_writing() if command.returncode is None else set(), False
+def _end_tree(command: subprocess.Popen[bytes], limits: _Limits, grace_s: float, workspace: str | None) -> None:
+    """End all processes, and list the files that they were writing if a signal has killed them.
+
+    The node stores files meanwhile, and takes a closed one for complete. So each signal comes after its list.
+    """
+    writers = _open_for_writing() if command.returncode is None else {}
+    unfinished = {path for path, pid in writers.items() if not _handles_sigterm(pid)}
+    stamps, is_killed = {path: _stamp(path) for path in writers}, False
+    _list_unfinished(workspace, writers)
     _signal_tree(command, signal.SIGTERM)
     started = time.monotonic()
     while _reap(command) and (waited_s := time.monotonic() - started) < grace_s + KILL_S:
         if not is_killed and (waited_s > grace_s or (waited_s > SHORT_GRACE_S and limits.exceeded())):
-            unfinished, is_killed = _open_for_writing(), True
+            unfinished, is_killed = unfinished | set(_open_for_writing()), True
+            _list_unfinished(workspace, unfinished)
         if is_killed:
             _signal_tree(command, signal.SIGKILL)
         time.sleep(0.01)
-    is_abrupt = command.returncode == -signal.SIGTERM and time.monotonic() - started < CHECK_S
-    return unfinished if is_killed or is_abrupt else set()
+    if command.returncode == -signal.SIGTERM:  # a library's handler may pass the signal on without saving
+        unfinished |= {path for path, stamp in stamps.items() if _stamp(path) == stamp}
+    _list_unfinished(workspace, unfinished)
 
 
-def _open_for_writing() -> set[str]:
-    paths = set()
-    for process in psutil.Process().children(recursive=True):
+def _list_unfinished(workspace: str | None, paths: Collection[str]) -> None:
+    if workspace and (os.path.exists(target := os.path.join(workspace, "unfinished")) or paths):
+        with contextlib.suppress(OSError):
+            with open(f"{target}.new", "w") as file:
+                json.dump([os.path.relpath(path, workspace) for path in paths], file)
+            os.replace(f"{target}.new", target)
+
+
+def _open_for_writing() -> dict[str, int]:
+    """Return the files that are open for writing, each with a process that has it open."""
+    found = {}
+    for process in psutil.Process().children(recursive=True):  # a child comes after the shell that redirected it
         with contextlib.suppress(psutil.Error):
-            paths |= {one.path for one in process.open_files() if getattr(one, "mode", "r") != "r"}
-    return paths
+            found |= {one.path: process.pid for one in process.open_files() if getattr(one, "mode", "r") != "r"}
+    return found
+
+
+def _handles_sigterm(pid: int) -> bool:
+    """Return whether a process survives SIGTERM, or has ended already."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:
+        masks = [int(line.split()[1], 16) for line in file if line.startswith((b"SigCgt:", b"SigIgn:"))]
+        return any(mask >> signal.SIGTERM - 1 & 1 for mask in masks)
+    return True
+
+
+def _stamp(path: str) -> tuple[int, int] | None:
+    with contextlib.suppress(OSError):
+        status = os.stat(path)
+        return status.st_size, status.st_ctime_ns
+    return None
 
 
 def _signal_tree(command: subprocess.Popen[bytes], number: int) -> None:

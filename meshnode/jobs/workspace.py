@@ -40,7 +40,7 @@ HOST_VARIABLES = (
 )
 SHARED_PARENT = Path("/var/tmp")  # noqa: S108
 MAX_TEMPORARY_LENGTH = 40  # a socket's path may have 103 bytes on macOS, and libraries add up to 60
-OWN_FILES = frozenset({".env", "owner", "attempt", "unfinished", "evaluations.jsonl", "replay"})
+OWN_FILES = frozenset({".env", "owner", "attempt", "unfinished", "unfinished.new", "evaluations.jsonl", "replay"})
 _TEMPORARY_PREFIX = "meshnode-job-"
 
 

@@ -77,8 +77,17 @@ wait()
     assert ([one.attempt for one in result.files], result.unstored) == ([2, 2, 1], [])
 
 
-async def test_a_half_written_file_does_not_replace_a_checkpoint(lab):
-    script = """
+SLOW_HANDLER = """
+import signal
+def pass_on(number, _):
+    time.sleep(0.5), signal.signal(number, signal.SIG_DFL), signal.raise_signal(number)
+signal.signal(signal.SIGTERM, pass_on)
+"""
+
+
+@pytest.mark.parametrize("handler", ["", SLOW_HANDLER], ids=["no handler", "a handler that does not save"])
+async def test_a_half_written_file_does_not_replace_a_checkpoint(lab, handler):
+    script = f"""{handler}
 write("checkpoint", "complete")
 log = open("log", "w", buffering=1)
 wait()
