@@ -49,7 +49,7 @@ class CopyWriter:
         self.store = store
         self.is_handed_over = False
         self.is_lost = False  # the record has a later epoch
-        self.waits_for_leader = claimed.spec.kind == JOB
+        self.waits_for_leader = self._is_job = claimed.spec.kind == JOB
         self.waiting: MeshError | None = None  # why writes are held
         self._clock = asyncio.get_running_loop().time
         self._lease_begins_at = self._lease_ends_at = self._write_began_at = -math.inf
@@ -79,9 +79,17 @@ class CopyWriter:
         """Make a delta durable in every listed copy."""
         async with self._writing:
             self._write_began_at = self._clock()
-            # The mirror comes first, so that a stale owner fails before it changes its own store.
-            await self._send(self._mirror, delta, timeout_s)
-            await self.store.write(self._run_id, fence_of(self._epoch), delta)
+            if self._is_job and delta.rows and delta.run is None:
+                # The script waits for these responses, and they are valid whoever owns the job.
+                self.check()
+                own = asyncio.create_task(self.store.write(self._run_id, fence_of(self._epoch), delta))
+                try:
+                    await self._send(self._mirror, delta, timeout_s)
+                finally:
+                    await own
+            else:  # the mirror comes first, so that a stale owner fails before it changes its own store
+                await self._send(self._mirror, delta, timeout_s)
+                await self.store.write(self._run_id, fence_of(self._epoch), delta)
             self._lease_ends_at = self._write_began_at + LEASE_S
 
     async def confirm(self) -> None:
