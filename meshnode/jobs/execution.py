@@ -210,7 +210,7 @@ class Execution:
                 ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
             self._has_succeeded = not ending.reason
         ending = await self._verdict.judge(site.mesh, self._run_id, self._state, ending)
-        if not gateway.report.recorded + gateway.report.requested + gateway.report.failed:
+        if not gateway.report.recorded + gateway.report.requested + gateway.counts.failed:
             await self._warn_of_unseen_requests(is_success=not ending.reason)
         self._state.exit_code = ending.code
         if ending.reason:
@@ -302,7 +302,8 @@ class Execution:
             while not all(task.done() for task in tasks):
                 with suppress(asyncio.CancelledError):  # its folder must outlive it, also if the node stops meanwhile
                     await asyncio.wait(tasks)
-        if (error := await gateway.remote_budget_error()) is not None:
+        error, _ = await asyncio.gather(gateway.remote_budget_error(), gateway.count_remote_requests())
+        if error is not None:
             raise error  # the script may have scored it as 0, so its exit code means nothing
         return command.result()
 

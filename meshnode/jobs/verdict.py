@@ -94,7 +94,7 @@ class JobVerdict:
         totals = state.totals
         if totals.succeeded or not totals.failed:
             return ending
-        spent = await spent_on(mesh, run_id)  # includes the requests of its remote programs
+        spent = await spent_on(mesh, run_id)  # includes those of remote programs on hosts that were lost
         if spent is not None and spent.calls > totals.failed:
             return ending
         problem = f"no model request succeeded ({totals.failed:,} failed): {totals.first_error}"

@@ -51,6 +51,7 @@ from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.refused_runs import RefusedRuns
+from meshnode.models.remote_requests import RemoteJobRequests
 from meshnode.models.request_types import PATHS, Answer, Backend, BackendMiddleware, Call, Origin, Usage
 from meshnode.models.routing.advertisements import (
     GetOffers,
@@ -123,6 +124,7 @@ class Models:
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
         publish_quota_waiters(mesh.live, self.limits)
         self._refused_runs = RefusedRuns(mesh)
+        self._remote_job_requests = RemoteJobRequests(mesh)
         self.direct = DirectRequests(self.limits, self.spending)
         self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
@@ -145,9 +147,18 @@ class Models:
 
         Raises UnknownMethod (no such model), Unreachable, Overloaded, MeshTimeout, InvalidInput, RemoteError.
         """
-        if call.origin.run and not call.is_job and self.job_terms is not None and self.relay is None:
+        if call.origin.run and not call.is_job and self.relay is None:
+            return await self.ask_for_run(call, self._ask_observed)
+        return await self._ask_observed(call)
+
+    async def ask_for_run(self, call: Call, send: Backend) -> Answer:
+        """Send a run's request. If it comes from a job's remote program, it gets the job's terms and is counted."""
+        if self.job_terms is not None:
             call = await self.job_terms(call)
-        return await self.observed(call, tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
+        return await self._remote_job_requests.counted(call, send(call))
+
+    def _ask_observed(self, call: Call) -> Awaitable[Answer]:
+        return self.observed(call, tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
 
     async def observed(self, call: Call, request: Awaitable[Answer]) -> Answer:
         """Await a request, counting it as in flight and noting a budget error for its run."""

@@ -28,6 +28,7 @@ from meshnode.jobs.replay.sender import Sender
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.refused_runs import budget_error_on_hosts
+from meshnode.models.remote_requests import take_remote_counts
 from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
 from meshnode.models.service import Models
 
@@ -104,6 +105,13 @@ class AttemptGateway:
         return await budget_error_on_hosts(
             self._mesh, self._origin.run, time.monotonic() - self._opened_at, asks_all=asks_all
         )
+
+    async def count_remote_requests(self) -> None:
+        """Add the requests that the script's remote programs have made so far to `counts`."""
+        for remote in await take_remote_counts(self._mesh, self._origin.run):
+            self.counts.succeeded += remote.succeeded
+            self.counts.failed += remote.failed
+            self.counts.first_error = self.counts.first_error or self.hide(remote.first_error)
 
     def stop_spending(self) -> None:
         """Hold all new requests, while the script saves its work."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
@@ -22,9 +22,11 @@ async def open_worker_gateway(models: Models, run_id: str, variables: JobVariabl
 
     async def respond(call: Call, _: Client) -> Answer:
         call = with_changes(call, origin=replace(call.origin, run=run_id, inner_run=""))
-        if models.job_terms is not None:
-            call = await models.job_terms(call)
-        return await (named_servers.ask(call) if isinstance(call, NamedCall) else models.ask(call))
+        return await (models.ask_for_run(call, ask_named_server) if isinstance(call, NamedCall) else models.ask(call))
+
+    def ask_named_server(call: Call) -> Awaitable[Answer]:
+        assert isinstance(call, NamedCall)
+        return named_servers.ask(call)
 
     listener = Listener(respond, models, variables, {offer.model for _, offer in models.offers()})
     try:

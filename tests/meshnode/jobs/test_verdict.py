@@ -13,7 +13,7 @@ from meshnode.jobs.attempt import AttemptProgress
 from meshnode.jobs.parts import JobState
 from meshnode.jobs.terms import JobTerms, checked_prices
 from meshnode.models.request_types import Call, Origin
-from tests.meshnode.jobs.test_jobs import lab  # noqa: F401 - fixture
+from tests.meshnode.jobs.test_jobs import lab, started  # noqa: F401 - lab is a fixture
 from tests.meshnode.models.stub import Stub, chat_handler, chunk, events, whole
 
 ASK = """
@@ -102,6 +102,24 @@ async def test_a_job_fails_until_one_of_its_requests_succeeds(lab):  # noqa: F81
                 server.answer_by(chat_handler("a"))
             await job.resume()
         assert (await job.wait()).exit_code == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("models", "status"), [(["gone", "gone"], "failed"), (["gone", "small", "gone"], "done")])
+async def test_the_requests_of_remote_programs_count(lab, models, status):  # noqa: F811
+    async with Stub(chat_handler("a")) as good, Stub(whole(400, {"error": {"message": "retired"}})) as bad:
+        hosts = {"a": await lab.start("a", models={"small": {"base": good.base}, "gone": {"base": bad.base}})}
+        hosts["b"] = await lab.start("b")
+        job = await lab.submit(hosts["a"])
+        await started(job)
+        del hosts[(await job.progress()).owner]
+        [other] = hosts.values()
+        for model in models:
+            await other.models.ask(Call(model, "chat", b'{"messages": []}', origin=Origin(run=job.id)))
+        lab.gate.touch()
+        totals = (await job.wait()).totals
+    assert (job.status, totals.failed, totals.succeeded) == (status, 2, models.count("small"))
+    assert "retired" in totals.first_error
 
 
 @pytest.mark.slow
