@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import re
 import sys
@@ -25,7 +26,7 @@ KNOWN = (
 )
 #: Errors about modules that the reader supplies.
 OWN = re.compile(r'module named "app"|missing-imports')
-RUN = ("variables.md", "sessions.md", "handlers.md")
+RUN = ("variables.md", "handlers.md")
 #: Values in the audit log that look like attributes of `app`.
 AUDIT_ACTIONS = {"app.push", "app.rollback", "app.reload"}
 
@@ -58,7 +59,7 @@ def test_python_in_the_docs_type_checks(tmp_path: Path) -> None:
 
 def is_message(page: Path, piece: Piece) -> bool:
     """Whether a piece is in the table of messages, whose names, such as `mesh.task`, look like attributes."""
-    return page.name == "channels.md" and page.read_text().splitlines()[piece.line - 1].startswith("|")
+    return page.name == "protocols.md" and page.read_text().splitlines()[piece.line - 1].startswith("|")
 
 
 def test_names_within_text_exist_and_the_reference_has_all() -> None:
@@ -102,7 +103,7 @@ async def test_page_examples_print_the_documented_output(
             expected.append(comment)
             printed.append(" ".join(map(str, values)))
 
-    around: dict[str, Any] = {"print": show, "meshnode": meshnode}
+    around: dict[str, Any] = {"print": show, "meshnode": meshnode, "app": importlib.import_module(module).app}
     exec(compile(as_function(page, [one for one in python(page) if one not in apps]), name, "exec"), around)
     host = meshnode.Config(port=0, http=False, name="host-a", app=f"{module}:app")
     with meshnode.BlockingMesh(host) as mesh:

@@ -1,4 +1,4 @@
-"""Each channel carries what docs/channels.md says, and those who depend on the real-time channel do not poll."""
+"""Each channel carries what docs/protocols.md says, and those who depend on the real-time channel do not poll."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from meshnode.node.dispatch import Dispatch
 from tests.e2e.live_mesh import live_mesh
 from tests.support.waiting import until
 
-DOCS = Path(__file__).parents[2] / "docs/channels.md"
+DOCS = Path(__file__).parents[2] / "docs/protocols.md"
 
 
 def documented() -> set[tuple[str, str]]:
