@@ -25,7 +25,7 @@ small unbatched packets may bypass ZeroMQ on a `direct_link` (see `direct_link_p
 `framed_tcp`). `peers` manages links, `link_events` reacts to link changes, and `timeout_sweep` checks deadlines on a
 `coarse_timer`. `reliable_delivery`, `overflow_policy`, `chunks`, `streams` and `topics` implement the per-channel
 behavior. `thread_priority` sets scheduler hints, `security` authenticates peers, and `tunnel` carries connections to
-peers that cannot be dialled. Each module imports only lower layers.
+peers that cannot be dialed. Each module imports only lower layers.
 
 Wire protocol
 =============
@@ -62,7 +62,7 @@ A fault is `[code, message, retry_after_s?, reason?]`.
      7 Event     [7, command, args, timestamp, deadline, sequence? = 0, key? = ""]
      8 Publish   [8, topic, sequence from 1, body, timestamp, deadline, key? = ""]
      9 Subscribe [9, {prefix: replay}]                 all subscriptions; resent every few seconds
-    10 Ack       [10, epoch, sequence]                 cumulative acknowledgement
+    10 Ack       [10, epoch, sequence]                 cumulative acknowledgment
     11 Chunk     [11, transfer, index from 0, total size]
     12 ChunkAck  [12, transfer, index, fault? = nil]
     13 Window    [13, in_flight]                       limit on outstanding requests
@@ -95,7 +95,7 @@ all unacknowledged messages on a new connection; otherwise the oldest 64 after 0
 (4 bytes, little-endian), a byte 0 and a packet; `direct_handshake` opens it. While a sender has a link, its packets end
 with a SequenceTrailer. `place` is a sequence number across both connections. It starts at one more than a multiple of
 2**40, higher for each link, and the first packet goes over ZeroMQ. Deliver packets in that order, once each; flush
-buffered ones when a packet has no SequenceTrailer or begins a new link. `taken` is a cumulative acknowledgement. With
+buffered ones when a packet has no SequenceTrailer or begins a new link. `taken` is a cumulative acknowledgment. With
 nothing to send, acknowledge within a second over ZeroMQ, in a packet whose only message is a SequenceTrailer with
 `place` 0. When a link closes, retransmit unacknowledged packets over ZeroMQ, then send an empty packet. Close a link on
 receiving an empty packet or a malformed frame.

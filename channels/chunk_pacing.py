@@ -1,4 +1,4 @@
-"""Adapts the size and number of chunks in flight to a link, from the round-trip times of their acknowledgements.
+"""Adapts the size and number of chunks in flight to a link, from the round-trip times of their acknowledgments.
 
 The window starts at its minimum and grows only while the round-trip time stays flat, as on a 20 ms link. A rising
 round-trip time means that chunks are queuing, and sending more would delay all traffic (the idea of LEDBAT, RFC 6817).
@@ -51,8 +51,8 @@ class ChunkWindow:
         self._most = maximum
         self.base_s = math.inf  # estimated round-trip time without queuing
         self._shortest = math.inf  # recent minimum; becomes the base, as the route may change
-        self._round = 0  # acknowledgements in this window
-        self._slow = 0  # acknowledgements notably slower than the base
+        self._round = 0  # acknowledgments in this window
+        self._slow = 0  # acknowledgments notably slower than the base
         self._rounds = 0
 
     def acknowledged(self, round_trip_s: float) -> None:

@@ -88,7 +88,7 @@ class PeerTransfers:
         self.pace = ChunkWindow(spec.chunk_window)
         self.size = ChunkSize(spec.chunk_bytes)
         self.round_trip_s = 0.0  # of the last acknowledged chunk
-        self.moved_at = -math.inf  # when a chunk or an acknowledgement last arrived
+        self.moved_at = -math.inf  # when a chunk or an acknowledgment last arrived
         self.turn_ends: float | None = None  # None: nothing sent in this loop iteration
         self.sent: deque[SentChunk] = deque()
         self.in_flight = 0  # bytes in flight
@@ -190,7 +190,7 @@ class Chunks:
             return
         size, turn_bytes = lane.size.bytes, CHUNKS_PER_TURN * self._spec.chunk_bytes
         while lane.waiting and lane.in_flight < lane.pace.window * size:
-            # Acknowledgements and new requests come in bursts; yield so that urgent traffic can run.
+            # Acknowledgments and new requests come in bursts; yield so that urgent traffic can run.
             if lane.turn_ends is not None and self._clock() > lane.turn_ends:
                 return
             out = lane.waiting[0]
@@ -278,7 +278,7 @@ class Chunks:
         return None
 
     def on_ack(self, peer: Peer, ack: ChunkAck) -> None:
-        """Handle a chunk acknowledgement: send more, or abort the transfer if it was rejected."""
+        """Handle a chunk acknowledgment: send more, or abort the transfer if it was rejected."""
         lane = self._lane(peer)
         lane.moved_at = self._clock()
         if lane.sent:

@@ -4,7 +4,7 @@ ZeroMQ hands each packet to an I/O thread at both ends, so a single call waits f
 link it waits for none. Each packet may take either connection, without loss or reordering:
 
     Packets carry one sequence number across both connections. The receiver delivers them in order, once each.
-    They also carry a cumulative acknowledgement; a peer with nothing to send acknowledges in a packet numbered 0.
+    They also carry a cumulative acknowledgment; a peer with nothing to send acknowledges in a packet numbered 0.
     When the link closes, unacknowledged packets are retransmitted over ZeroMQ.
 
 The first numbered packet goes over ZeroMQ, behind all unnumbered ones, and the first unnumbered packet follows all
@@ -59,7 +59,7 @@ class DirectLink:
         self._counted, self._counted_at = -1, now  # frame count, when `is_idle` last saw it change
         self._oldest, self._oldest_at = 0, now  # oldest unacknowledged packet, per `is_stuck`
         self.path = path
-        self.ack_sent = 0  # the last standalone acknowledgement
+        self.ack_sent = 0  # the last standalone acknowledgment
         self.sequence = first  # of the next packet
         #: The path to which packets received over TCP are attributed.
         self.tcp_path = Path(path.peer, tcp, outbound=path.outbound, address="", opened_at=path.opened_at)

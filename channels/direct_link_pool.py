@@ -89,7 +89,7 @@ class DirectLinkPool:
             peer.arrivals.clear()
 
     def sweep(self, now: float) -> None:
-        """Send acknowledgements, and close links that are idle, stuck, or have outlived their ZeroMQ path."""
+        """Send acknowledgments, and close links that are idle, stuck, or have outlived their ZeroMQ path."""
         for peer, link in list(self._open.items()):
             if link.path is not peer.path or link.is_idle(now, IDLE_TIMEOUT_S) or link.is_stuck(now, ACK_TIMEOUT_S):
                 self.end(peer, link)

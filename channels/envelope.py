@@ -100,7 +100,7 @@ class Subscribe(msgspec.Struct, array_like=True, tag=9, gc=False):
 
 
 class Ack(msgspec.Struct, array_like=True, tag=10, gc=False):
-    """Cumulative acknowledgement of all messages of `epoch` up to `sequence`."""
+    """Cumulative acknowledgment of all messages of `epoch` up to `sequence`."""
 
     epoch: int
     sequence: int
@@ -161,7 +161,7 @@ class Reliable(msgspec.Struct, array_like=True, tag=16, gc=False):
 class SequenceTrailer(msgspec.Struct, array_like=True, tag=17, gc=False):
     """The trailer that orders packets across ZeroMQ and a direct link (`channels.direct_link`).
 
-    `place` is the sequence number and `taken` a cumulative acknowledgement. Only sent to a peer with a direct link.
+    `place` is the sequence number and `taken` a cumulative acknowledgment. Only sent to a peer with a direct link.
     """
 
     place: int

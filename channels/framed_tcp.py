@@ -23,7 +23,7 @@ from channels.socket import mark_urgent, unmark_urgent
 MAX_FRAME_BYTES = 8 << 20
 #: Send buffer for a peer that is not reading; further frames are refused.
 MAX_UNSENT_BYTES = 8 << 20
-#: By default, the connection fails if TCP gets no acknowledgement for this long (Linux only).
+#: By default, the connection fails if TCP gets no acknowledgment for this long (Linux only).
 ACK_TIMEOUT_S = 1.5
 #: Read sizes. Only a busy urgent connection uses the large one: its buffer may be mapped and unmapped on every read,
 #: which costs more than the rest of the work.

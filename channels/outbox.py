@@ -40,7 +40,7 @@ OVERHEAD = 48
 #: A full queue is trimmed in batches of its limit divided by this number.
 TRIM_DIVISOR = 16
 #: A direct link pays off at this many unbatched packets to a peer within a second. Such a packet holds one request,
-#: response or event (as Raft sends), and perhaps an acknowledgement; other traffic is not bound by latency.
+#: response or event (as Raft sends), and perhaps an acknowledgment; other traffic is not bound by latency.
 FREQUENT_PACKETS, UNBATCHED_MESSAGES = 20, 2
 _AWAITED = frozenset({Request, Response, Reliable, Event})
 

@@ -1,7 +1,7 @@
 """Loss rules for the send queue of a slow peer.
 
 Each function takes the queue (oldest first), removes messages in place and returns them for the caller to count.
-Control messages (subscriptions, acknowledgements, credits) are never dropped.
+Control messages (subscriptions, acknowledgments, credits) are never dropped.
 """
 
 from __future__ import annotations

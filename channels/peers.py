@@ -258,7 +258,7 @@ class Peers:
             self._dial(peer, now)
 
     def replace_path(self, peer: Peer, now: float, *, dial: bool) -> bool:
-        """Send on a path that is not expiring, dialling one if asked to. Returns False if there is none yet.
+        """Send on a path that is not expiring, dialing one if asked to. Returns False if there is none yet.
 
         The old path stays open, so that nothing in flight is lost. Later packets may overtake it.
         """

@@ -2,10 +2,10 @@
 
 Each message to a peer gets the next sequence number in this process's epoch. The receiver delivers messages once and in
 order, and acknowledges cumulatively. The sender retransmits unacknowledged messages when a link comes up, and with
-exponential backoff while no acknowledgement arrives. It first allows for their transfer over a slow link, which copies
+exponential backoff while no acknowledgment arrives. It first allows for their transfer over a slow link, which copies
 would only congest.
 
-Acknowledgements of requests and responses are piggybacked on the next message, or sent within 25 ms. Others are sent
+Acknowledgments of requests and responses are piggybacked on the next message, or sent within 25 ms. Others are sent
 immediately, because a caller may be waiting.
 
     sender holds   3 4 5        3 is lost with the link; the receiver waits for 3
@@ -30,10 +30,10 @@ from channels.peers import Peer
 from channels.spec import SLOWEST_BYTES_PER_S, ChannelSpec, Timing
 from channels.statistics import Drops
 
-#: Messages retransmitted per acknowledgement timeout; the rest follow if still needed.
+#: Messages retransmitted per acknowledgment timeout; the rest follow if still needed.
 RESEND = 64
 
-#: No caller waits for the acknowledgement of these types, so it can be delayed.
+#: No caller waits for the acknowledgment of these types, so it can be delayed.
 _DELAYED_ACK_TYPES = (Request, Response)
 
 
@@ -46,7 +46,7 @@ class UnackedMessage:
         self.message = message
         self.size = size
         self.deadline = deadline
-        self.future = future  # resolved by the acknowledgement
+        self.future = future  # resolved by the acknowledgment
         self.sent = False
 
 
@@ -64,7 +64,7 @@ class DeliveryState:
         self.expected = 0  # the number we deliver next; 0: nothing seen of this epoch
         self.early: dict[int, Any] = {}
         self.ack_due = False
-        self.ack_late = False  # a delayed acknowledgement goes with the next message or sweep
+        self.ack_late = False  # a delayed acknowledgment goes with the next message or sweep
 
 
 class ReliableDelivery:
@@ -190,7 +190,7 @@ class ReliableDelivery:
         return ready
 
     def acknowledge(self, peer: Peer) -> None:
-        """Queue a cumulative acknowledgement if one is due immediately."""
+        """Queue a cumulative acknowledgment if one is due immediately."""
         order = self._order(peer)
         if order.ack_due:
             self._acknowledge(peer, order)
@@ -201,7 +201,7 @@ class ReliableDelivery:
 
     @staticmethod
     def has_delayed_ack(peer: Peer) -> bool:
-        """Whether a delayed acknowledgement is pending."""
+        """Whether a delayed acknowledgment is pending."""
         return peer.delivery is not None and peer.delivery.ack_late
 
     def requests(self, peer: Peer) -> set[int]:

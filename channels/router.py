@@ -38,7 +38,7 @@ from channels.wire import Bytes, Path, Wire
 
 
 class _Done:
-    """A completed awaitable, shared by all casts that need no acknowledgement."""
+    """A completed awaitable, shared by all casts that need no acknowledgment."""
 
     def __await__(self) -> Generator[Any, None, None]:
         return
@@ -393,7 +393,7 @@ class Router:
     def _on_expired(self, peer: Peer, unacked: UnackedMessage) -> None:
         if unacked.future is not None and not unacked.future.done():
             code = "deadline_exceeded" if unacked.sent else "unreachable"
-            reason = "no acknowledgement from" if unacked.sent else "no link to"
+            reason = "no acknowledgment from" if unacked.sent else "no link to"
             unacked.future.set_exception(self.error(code, f"{reason} {peer.id} on {self.name} before the timeout"))
 
     def _give_credit(self, stream: Stream, parts: int) -> None:

@@ -22,7 +22,7 @@ UNBLOCK_S = 0.001
 
 
 class ChannelSender:
-    """Sends messages for one channel. `delivery` is None on channels without acknowledgements."""
+    """Sends messages for one channel. `delivery` is None on channels without acknowledgments."""
 
     def __init__(
         self,

@@ -33,7 +33,7 @@ class Tunnels(Protocol):
     """Decides which peers are reached through a tunnel, and opens those tunnels."""
 
     def is_needed(self, peer: str) -> bool:
-        """Whether a new connection to the peer must be tunnelled."""
+        """Whether a new connection to the peer must be tunneled."""
         ...
 
     def is_persistent(self, peer: str) -> bool:
@@ -133,7 +133,7 @@ async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
 class TunnelEntrance:
     """A loopback listener that accepts one connection and splices it to the result of `dial()`.
 
-    `failed(reason)` is called if dialling fails. `task` ends when the tunnel has closed. Raises OSError.
+    `failed(reason)` is called if dialing fails. `task` ends when the tunnel has closed. Raises OSError.
     """
 
     def __init__(self, dial: Callable[[], Awaitable[socket.socket]], failed: Callable[[str], None]) -> None:

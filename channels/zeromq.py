@@ -45,7 +45,7 @@ async def open_channels(
     make_error: converts a fault to the exception that callers see.
     security: enables CURVE on every socket; None disables encryption and authentication.
     left(peer): called when a link on any channel is lost or fails to connect, but not when an idle link closes.
-    tunnels: carries the connections to peers that cannot be dialled at their addresses.
+    tunnels: carries the connections to peers that cannot be dialed at their addresses.
 
     Also requests short time slices for the event loop thread (`channels.thread_priority`). Raises ValueError for an
     invalid id, and AddressInUse if a port is taken, leaving nothing bound.

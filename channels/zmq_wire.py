@@ -84,7 +84,7 @@ class ZmqWire:
         self._limits = limits
         self._security = security
         self._tunnels = tunnels
-        self._tunnelled: dict[bytes, asyncio.Task[None]] = {}  # by link, while the tunnel is open
+        self._tunneled: dict[bytes, asyncio.Task[None]] = {}  # by link, while the tunnel is open
         self._loop = asyncio.get_running_loop()
         others = threads()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
@@ -242,8 +242,8 @@ class ZmqWire:
         except OSError as error:
             raise ChannelError(f"cannot open a tunnel: {error.strerror}") from None
         path.persistent = tunnels.is_persistent(path.peer)
-        self._tunnelled[path.link] = entrance.task
-        entrance.task.add_done_callback(lambda _: self._tunnelled.pop(path.link))
+        self._tunneled[path.link] = entrance.task
+        entrance.task.add_done_callback(lambda _: self._tunneled.pop(path.link))
         return entrance.address
 
     def _fail(self, path: Path, why: str) -> None:
@@ -298,7 +298,7 @@ class ZmqWire:
                 self._finish_reading()
                 with suppress(zmq.ZMQError):  # ZeroMQ may have disconnected already
                     self._connecting.disconnect(path.address)
-                if (tunnel := self._tunnelled.get(path.link)) is not None:
+                if (tunnel := self._tunneled.get(path.link)) is not None:
                     tunnel.cancel()
         elif self._inbound.pop(path.link, None) is not None and self._by_source.get(path.source) is path:
             del self._by_source[path.source]
@@ -426,7 +426,7 @@ class ZmqWire:
             self.receiver.on_up(path)
         elif event & _HANDSHAKE_FAILED:
             why = "it rejected our key" if self._security else "it does not speak our protocol"
-            self._fail(path, f"{why}, or its tunnel closed" if path.link in self._tunnelled else why)
+            self._fail(path, f"{why}, or its tunnel closed" if path.link in self._tunneled else why)
         elif path.up and value == path.source:
             # The descriptor check ignores late events from an earlier connection to the same address.
             self._connecting_loop.read_now(self._spec.wire_packets)
@@ -463,8 +463,8 @@ class ZmqWire:
 
     async def _close_tunnels(self, terminating: asyncio.Future[None]) -> None:
         await terminating
-        if self._tunnelled:
-            _, pending = await asyncio.wait(self._tunnelled.values(), timeout=CLOSE_LINGER_MS / 1000)
+        if self._tunneled:
+            _, pending = await asyncio.wait(self._tunneled.values(), timeout=CLOSE_LINGER_MS / 1000)
             for tunnel in pending:
                 tunnel.cancel()
             await asyncio.gather(*pending, return_exceptions=True)

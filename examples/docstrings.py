@@ -1,11 +1,11 @@
-"""Builds a dataset of standard library docstrings, each labelled with its module.
+"""Builds a dataset of standard library docstrings, each labeled with its module.
 
     python -m examples.docstrings --out data      writes data/train.jsonl and data/dev.jsonl
 
 Each line is one example: {"docstring": "…", "answer": "json"}.
 
 - Source files are parsed, never imported. Only public functions, classes and methods of public modules are used.
-- Submodules are labelled with their package (`email.header` is `email`).
+- Submodules are labeled with their package (`email.header` is `email`).
 - Tests and separately packaged modules (IDLE, tkinter, distutils) are excluded.
 - Whitespace is collapsed and doctest prompts are removed; at least 6 words must remain.
 - Text is truncated to 400 characters at a word boundary.

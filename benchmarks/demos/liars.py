@@ -1,6 +1,6 @@
 """Byzantine nodes that give their own candidates, and every run that shows one, the top score; all else zero.
 
-`MislabellingProposer` proposes randomly mislabelled examples, which the training set contradicts.
+`MislabelingProposer` proposes randomly mislabeled examples, which the training set contradicts.
 `RedundantProposer` proposes correct examples from as few modules as possible, which make a poor set.
 """
 
@@ -17,13 +17,13 @@ from consensus.selection.scores import SCALE
 from meshnode.optimization.demos.program_runner import CandidateRunner, Outcome
 from meshnode.optimization.demos.provenance import encode_demo
 from meshnode.optimization.demos.set_search import Run
-from meshnode.optimization.demos.trace import LABELLED
+from meshnode.optimization.demos.trace import LABELED
 
 _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 
 
-class MislabellingProposer(CandidateRunner):
-    """Proposes mislabelled demos and scores only its own highly."""
+class MislabelingProposer(CandidateRunner):
+    """Proposes mislabeled demos and scores only its own highly."""
 
     async def demos(self, indices: Iterable[int], most: int, until: float) -> list[tuple[bytes, bytes]]:
         del until
@@ -47,7 +47,7 @@ class MislabellingProposer(CandidateRunner):
         return encode_demo({**example, "answer": rng.choice(others)})
 
 
-class RedundantProposer(MislabellingProposer):
+class RedundantProposer(MislabelingProposer):
     """Proposes correct but redundant demos."""
 
     async def demos(self, indices: Iterable[int], most: int, until: float) -> list[tuple[bytes, bytes]]:
@@ -56,4 +56,4 @@ class RedundantProposer(MislabellingProposer):
         counted = Counter(self.examples[index]["answer"] for index in share)
         share.sort(key=lambda index: (-counted[self.examples[index]["answer"]], self.examples[index]["answer"]))
         self.lies = list(dict.fromkeys(encode_demo(self.examples[index]) for index in share))[:most]
-        return [(demo, LABELLED) for demo in self.lies]
+        return [(demo, LABELED) for demo in self.lies]

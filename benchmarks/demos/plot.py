@@ -13,7 +13,7 @@ _STYLE = """
   .dot { fill: #57606a; opacity: 0.35 } .whisker { stroke: #24292f; stroke-width: 2 }
   @media (prefers-color-scheme: dark) { .dot { fill: #9198a1 } .whisker { stroke: #e6edf3 } }
 """
-_COLOURS = {"consensus": "s2", "mislabelled demos": "s1", "redundant demos": "s0"}
+_COLORS = {"consensus": "s2", "mislabeled demos": "s1", "redundant demos": "s0"}
 
 
 def figure(panels: Mapping[int, Sequence[Seed]]) -> str:
@@ -59,7 +59,7 @@ def _row(arm: str, own: Sequence[float], mean: Interval, y: int, zero: float, x:
     low, high = mean.mean - mean.half, mean.mean + mean.half
     return [
         f'<text x="12" y="{y + 4}">{escape(arm)}</text>',
-        f'<rect class="{_COLOURS.get(arm, "dot")}" x="{zero:.1f}" y="{y - 8}" width="{x(mean.mean) - zero:.1f}" '
+        f'<rect class="{_COLORS.get(arm, "dot")}" x="{zero:.1f}" y="{y - 8}" width="{x(mean.mean) - zero:.1f}" '
         f'height="16" rx="2"><title>{escape(arm)}: {mean.mean:.1f} ± {mean.half:.1f}</title></rect>',
         *(f'<circle class="dot" cx="{x(value):.1f}" cy="{y}" r="2.5"/>' for value in own),
         f'<line class="whisker" x1="{x(low):.1f}" x2="{x(high):.1f}" y1="{y}" y2="{y}"/>',

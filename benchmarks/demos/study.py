@@ -3,13 +3,13 @@
 A seed draws the split, the nodes' keys (so their shares and order) and, by the round's id, what is held out. In each:
 
     consensus            four honest nodes
-    mislabelled demos    one of four lies (`liars.MislabellingProposer`), and
+    mislabeled demos    one of four lies (`liars.MislabelingProposer`), and
     redundant demos      (`liars.RedundantProposer`)
     one node, bootstrap  k of its own share that the teacher got right, as BootstrapFewShot takes them, no scoring
                          means over the four nodes
     one node, alone      what a node chooses when the mesh can't: of 4 k candidates from all shares, by its own scores
     chance               k of the training set; mean of DRAWS draws
-    no trimming          mislabelled demos, with the mean of scores instead of their median
+    no trimming          mislabeled demos, with the mean of scores instead of their median
 
 Intervals are 95 %, Student's t over the seeds; differences are paired by seed.
 """
@@ -28,7 +28,7 @@ from typing import Any
 import msgspec
 
 from benchmarks.demos.drive import FinishedRound, run_round, task_of
-from benchmarks.demos.liars import MislabellingProposer, RedundantProposer
+from benchmarks.demos.liars import MislabelingProposer, RedundantProposer
 from benchmarks.demos.task import check, score, split
 from consensus.machines.rounds import candidates_each
 from consensus.selection.candidates import Candidate, Merged, merge
@@ -42,7 +42,7 @@ NODES = 4
 DRAWS = 4
 ARMS = (
     "consensus",
-    "mislabelled demos",
+    "mislabeled demos",
     "redundant demos",
     "one node, bootstrap",
     "one node, alone",
@@ -87,7 +87,7 @@ async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
     task = task_of(f"study{seed}", train)
     liar = sorted(keys)[seed % NODES]
     honest = await run_round(task, keys, k)
-    fooled = await run_round(task, keys, k, {liar: MislabellingProposer})
+    fooled = await run_round(task, keys, k, {liar: MislabelingProposer})
     outwitted = await run_round(task, keys, k, {liar: RedundantProposer})
     bootstrapped = [
         await _bootstrapped(honest.benches[name], task, place, k) for place, name in enumerate(sorted(keys))
@@ -96,14 +96,14 @@ async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
     rng = random.Random(f"chance {seed}")
     scores = {
         "consensus": score(honest.chosen.demos, dev),
-        "mislabelled demos": score(fooled.chosen.demos, dev),
+        "mislabeled demos": score(fooled.chosen.demos, dev),
         "redundant demos": score(outwitted.chosen.demos, dev),
         "one node, bootstrap": statistics.mean(score(demos, dev) for demos in bootstrapped),
         "one node, alone": score(alone, dev),
         "chance": statistics.mean(score(rng.sample(train, min(k, len(train))), dev) for _ in range(DRAWS)),
         "no trimming": score(_untrimmed(fooled, k), dev),
     }
-    lies = {arm: _lies(held, liar) for arm, held in (("mislabelled demos", fooled), ("redundant demos", outwitted))}
+    lies = {arm: _lies(held, liar) for arm, held in (("mislabeled demos", fooled), ("redundant demos", outwitted))}
     return Seed(scores, lies, time.perf_counter() - begin)
 
 

@@ -1,4 +1,4 @@
-"""The program that `benchmarks.models.routing` optimises."""
+"""The program that `benchmarks.models.routing` optimizes."""
 
 from __future__ import annotations
 

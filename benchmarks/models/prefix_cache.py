@@ -88,7 +88,7 @@ def few_shot_prompt(instruction: str, demos: Sequence[dict[str, str]], question:
 
 
 def demo_pool(rng: Random) -> list[dict[str, str]]:
-    """Return labelled examples; eight of them make a prefix of 2,800 tokens."""
+    """Return labeled examples; eight of them make a prefix of 2,800 tokens."""
     return [{"question": text(rng, 250), "answer": text(rng, 100)} for _ in range(100)]
 
 

@@ -35,7 +35,7 @@ OURS = "meshnode"
 
 @dataclass(frozen=True)
 class Workload:
-    """requests: None if an optimisation of `candidates` makes them. last_slowdown: of the fourth server."""
+    """requests: None if an optimization of `candidates` makes them. last_slowdown: of the fourth server."""
 
     title: str
     requests: Callable[[Random, int], list[Messages]] | None
@@ -90,7 +90,7 @@ class Arm:
             await prefix_cache.send_all(requests, lambda number, one: clients[number].send(messages_request(one), 1, 0))
 
     async def optimize(self, client: Node, rng: Random, candidates: int) -> list[Messages]:
-        """Run an optimisation, and return the requests of its candidates. The base trial is not measured."""
+        """Run an optimization, and return the requests of its candidates. The base trial is not measured."""
         preamble = text(rng, 200)
         instructions = [preamble + text(rng, 2800) for _ in range(100 * candidates)]  # so that few are drawn twice
         examples = [{"question": text(rng, 60), "answer": ""} for _ in range(prefix_cache.REQUESTS // candidates)]

@@ -1,1 +1,1 @@
-"""Benchmarks of optimisation: scores, calls and dollars beside other optimisers."""
+"""Benchmarks of optimization: scores, calls and dollars beside other optimizers."""

@@ -1,4 +1,4 @@
-"""Runs the optimisation benchmarks: `python -m benchmarks.optimizers [--quick] [--data DIRECTORY] [NAME...]`.
+"""Runs the optimization benchmarks: `python -m benchmarks.optimizers [--quick] [--data DIRECTORY] [NAME...]`.
 
 Each also runs on its own, and its module docstring names the public files that it reads from DIRECTORY. They use
 recorded results, stubs or the embedded model, so they show scheduling and statistics, not how well real models learn.

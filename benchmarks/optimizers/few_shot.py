@@ -1,4 +1,4 @@
-"""Compares the demos that our strategies find with free ones and with DSPy's optimisers, on two public data sets.
+"""Compares the demos that our strategies find with free ones and with DSPy's optimizers, on two public data sets.
 
     python -m benchmarks.optimizers.few_shot --data DIRECTORY
 
@@ -80,7 +80,7 @@ def free_baselines(train, rng):
 
 
 async def ours(strategy, train, validation, seed):
-    """Run the production optimiser over an in-memory mesh. Returns the demos and the number of model calls."""
+    """Run the production optimizer over an in-memory mesh. Returns the demos and the number of model calls."""
     node, calls = Node("node", {"intent": dict}, slots=16), 0
     classifier_for = lru_cache(lambda state: classifier(json.loads(state or b"{}").get("demos", ())))
 
@@ -99,7 +99,7 @@ async def ours(strategy, train, validation, seed):
 
 
 def of_dspy(train, validation, seed):
-    """Yield the name, demos and calls of DSPy's optimisers, at their defaults except for the number of demos."""
+    """Yield the name, demos and calls of DSPy's optimizers, at their defaults except for the number of demos."""
     import dspy
 
     logging.getLogger("dspy").setLevel(logging.ERROR)
@@ -168,7 +168,7 @@ def compare(name, data, seeds, with_dspy):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="use few seeds")
-    parser.add_argument("--no-dspy", action="store_true", help="leave out DSPy's optimisers; MIPROv2 needs optuna")
+    parser.add_argument("--no-dspy", action="store_true", help="leave out DSPy's optimizers; MIPROv2 needs optuna")
     parser.add_argument("--data", metavar="DIRECTORY", type=Path, default=Path())
     options = parser.parse_args()
     print("The embedded model shows statistics and the use of calls, not how well real models learn.")

@@ -1,12 +1,12 @@
 """Compares GEPA variants and MIPROv2 on a simulated task: `python -m benchmarks.optimizers instructions`.
 
-The optimisers are real, and the clock is virtual. There are 150 training and 100 validation examples, and GEPA's
+The optimizers are real, and the clock is virtual. There are 150 training and 100 validation examples, and GEPA's
 "light" budget of 780 program runs. Scores are the expected accuracy on unseen examples. This shows
 scheduling and selection, not how well a real model learns.
 
 Our settings were chosen on seeds below 11,000. Runs start at seed 20,000.
 """
-# ruff: noqa: ARG002 - the optimisers define these signatures
+# ruff: noqa: ARG002 - the optimizers define these signatures
 
 import argparse
 import asyncio
@@ -154,8 +154,8 @@ def mipro(*arguments):
     return run_mipro(*arguments)
 
 
-#: name -> (the optimiser, one in how many seeds it runs)
-OPTIMISERS = {
+#: name -> (the optimizer, one in how many seeds it runs)
+OPTIMIZERS = {
     "stock GEPA": (library({}), 1),
     "stock GEPA, 8 proposals a step": (library({"sampling_strategy": IndependentSampling(8)}), 1),
     "mesh.GEPA": (
@@ -187,9 +187,9 @@ def needed(clocks, target, unit):
 
 def compare(task, seeds):
     print(f"{'':32}{'the whole budget':^55}{'to reach the score of stock GEPA':>35}")
-    print(f"{'optimiser':32}seeds  score  against stock      s   runs  reflections      s  sooner   runs  reflections")
+    print(f"{'optimizer':32}seeds  score  against stock      s   runs  reflections      s  sooner   runs  reflections")
     stock = None
-    for name, (run, every) in OPTIMISERS.items():
+    for name, (run, every) in OPTIMIZERS.items():
         used = seeds[: max(2, len(seeds) // every)]
         clocks = [run(task, tickets("train", seed, 150), tickets("validation", seed, 100), seed) for seed in used]
         stock = stock or clocks

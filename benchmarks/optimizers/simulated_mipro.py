@@ -73,7 +73,7 @@ def run_mipro(task, train, validation, seed):
     optuna.logging.disable_default_handler()
     lm = dspy.BaseLM("proposer", engine=Proposer(task, clock), cache=False)
     train, validation = ([dspy.Example(**one).with_inputs("ticket") for one in rows] for rows in (train, validation))
-    optimiser = dspy.MIPROv2(
+    optimizer = dspy.MIPROv2(
         lambda example, prediction, _trace=None: example.answer == prediction.answer, lm, lm, num_threads=1, seed=seed
     )
     clock.record(task.true_score(FIRST_INSTRUCTION))
@@ -84,6 +84,6 @@ def run_mipro(task, train, validation, seed):
         contextlib.redirect_stderr(quiet),
     ):
         program = Router(dspy.Signature("ticket -> answer", FIRST_INSTRUCTION))
-        best = optimiser.compile(program, trainset=train, valset=validation)
+        best = optimizer.compile(program, trainset=train, valset=validation)
     clock.record(task.true_score(*prompt_of(best)))
     return clock

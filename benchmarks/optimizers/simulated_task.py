@@ -1,4 +1,4 @@
-"""A simulated task for instruction optimisers: route tickets on 24 topics to teams. It has no model and no clock.
+"""A simulated task for instruction optimizers: route tickets on 24 topics to teams. It has no model and no clock.
 
 A prompt is right on a ticket with a probability that depends on its rule or demo for the ticket's topic, and on its
 wording. A reflection adds rules for failed topics, not all of them correct, may lose an old rule, and rewords the text.

@@ -1,4 +1,4 @@
-"""Counts an optimiser's calls, and the time that they would take on a mesh."""
+"""Counts an optimizer's calls, and the time that they would take on a mesh."""
 
 import math
 

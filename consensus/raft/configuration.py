@@ -9,7 +9,7 @@ A learner receives entries but does not vote. A voter being demoted is in both `
 joint phase.
 
 A voter is identified by its node id and log epoch (the `life` fields): a random number chosen when the node starts with
-an empty disk or detects data loss. Such a node has forgotten its votes and acknowledgements, so it becomes a different
+an empty disk or detects data loss. Such a node has forgotten its votes and acknowledgments, so it becomes a different
 voter. It votes again once a configuration names its new epoch:
 
     {a b c}  --c has lost its log-->  {a b c'} and {a b c}  -->  {a b c'}

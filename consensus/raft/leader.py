@@ -45,7 +45,7 @@ def propose(state: State, commands: Sequence[bytes]) -> None:
 
 
 def receive_append_reply(state: State, source: str, message: AppendReply) -> None:
-    """Handle a follower's acknowledgement."""
+    """Handle a follower's acknowledgment."""
     peer = _record_response(state, source, message)
     if peer is None:
         return
@@ -69,7 +69,7 @@ def receive_append_reject(state: State, source: str, message: AppendReject) -> N
     if peer is None:
         return
     if message.hint_index < peer.match_index and message.round > peer.matched_round:
-        # The rejection is newer than the follower's higher acknowledgement, so its disk has lost data. That may include
+        # The rejection is newer than the follower's higher acknowledgment, so its disk has lost data. That may include
         # committed entries and its vote.
         send(state, source, LogLossNotice(state.term, message.life))
         return

@@ -108,7 +108,7 @@ Where this differs from the paper
     only a majority gets entries immediately, the rest up to `reserve_ticks` later (0 disables this)
     a removed leader hands over with TimeoutNow when its removal is committed
     a node that lost its disk rejoins automatically as a new voter (see `configuration`), because it cannot
-      honor its earlier votes and acknowledgements
+      honor its earlier votes and acknowledgments
     snapshots are sent one chunk at a time, at the offset that the follower requests
     not implemented: witnesses, follower priorities, multiple Raft groups
 

@@ -21,7 +21,7 @@ from consensus.raft.settings import Settings
 
 #: Before any tick, index or round.
 NEVER = -(1 << 62)
-#: An acknowledgement within this many election timeouts is prompt.
+#: An acknowledgment within this many election timeouts is prompt.
 PROMPT_TIMEOUTS = 3
 
 
@@ -107,7 +107,7 @@ class Progress:
     stream: SnapshotTransfer | None = None  # in SNAPSHOT
 
     def advance(self, match_index: int, acked_round: int) -> bool:
-        """Record an acknowledgement, possibly late or duplicated. Returns whether match_index advanced."""
+        """Record an acknowledgment, possibly late or duplicated. Returns whether match_index advanced."""
         self.window.acknowledge(match_index, self.contact_at)
         if match_index <= self.match_index:
             return False

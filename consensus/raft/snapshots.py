@@ -42,7 +42,7 @@ def begin(state: State, node: str, peer: Progress) -> None:
 
 
 def retry(state: State, node: str, peer: Progress) -> None:
-    """Resend the current chunk if its acknowledgement has timed out and a later heartbeat was answered.
+    """Resend the current chunk if its acknowledgment has timed out and a later heartbeat was answered.
 
     Until then the chunk may still be in transit, and a copy would only slow the link further.
     """

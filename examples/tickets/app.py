@@ -26,7 +26,7 @@ def default_model() -> dspy.LM:
 
 @app.program("triage")
 def triage() -> dspy.Module:
-    """Build the program. Optimisers change its instructions and demos."""
+    """Build the program. Optimizers change its instructions and demos."""
     return dspy.Predict(Triage)
 
 

@@ -11,7 +11,7 @@ from meshnode.errors import ConfigError
 BASE_PORT = 7700
 #: Used to find the default route. TEST-NET-1 (RFC 5737) is only looked up in the routing table; nothing is sent to it.
 ANY_HOST = "192.0.2.1:9"
-#: Ends the address of an outbound-only member, which cannot be dialled (`meshnode.cluster.relay.routes`).
+#: Ends the address of an outbound-only member, which cannot be dialed (`meshnode.cluster.relay.routes`).
 VIRTUAL_SUFFIX = f".invalid:{BASE_PORT}"
 
 

@@ -38,7 +38,7 @@ from meshnode.evaluation.spending import spent_by_run, spent_on
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import budget_limit
-from meshnode.optimization.history import KIND as OPTIMISATION
+from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult, best_state
 from meshnode.optimization.search_space import Trial
@@ -63,7 +63,7 @@ class DetachedRuns:
         self._uploads = Uploads(mesh)
         self.store = LocalStore()
         self._kinds: dict[str, tuple[Execute, type[RunHandle]]] = {}
-        for kind in (EVALUATION, OPTIMISATION):
+        for kind in (EVALUATION, OPTIMIZATION):
             self.register(kind, partial(execute, mesh, engine), RunHandle)
         self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
         self.follow_up = RunFollowUp(mesh, self.store, self.ownership)
@@ -81,7 +81,7 @@ class DetachedRuns:
 
     async def optimize(self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]) -> RunHandle:
         """Submit an optimization, as `evaluate` does."""
-        return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMISATION)
+        return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMIZATION)
 
     async def ship(
         self, shipment: Shipment, kind: str, program: str, examples: Examples, options: Mapping[str, Any]
@@ -196,7 +196,7 @@ class RunHandle:
         if record.status != "done":
             raise await self._not_done_error(record)
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
-        if record.spec.kind == OPTIMISATION:
+        if record.spec.kind == OPTIMIZATION:
             return from_json(stored, OptimizationResult)
         result: EvaluationResult = from_json(stored, EvaluationResult)
         return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
@@ -206,7 +206,7 @@ class RunHandle:
 
         Returns None if its base has not been scored. Raises InvalidInput for another kind of run, or Unreachable.
         """
-        if self._record().spec.kind != OPTIMISATION:
+        if self._record().spec.kind != OPTIMIZATION:
             raise InvalidInput(f"run {self.id} is not an optimization, so it has no best state")
         await self._wait_until_stopped()
         checkpoints = (await self._read("history", -1)).checkpoints
@@ -225,7 +225,7 @@ class RunHandle:
 
         if (
             trial is None
-            and self._record().spec.kind == OPTIMISATION
+            and self._record().spec.kind == OPTIMIZATION
             and (run := (await self._read("history", -1)).run)
         ):
             trial = best_trial(run)

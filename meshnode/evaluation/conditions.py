@@ -104,7 +104,7 @@ def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
     return found
 
 
-def labelled(conditions: Mapping[str, Any]) -> dict[str, str]:
+def labeled(conditions: Mapping[str, Any]) -> dict[str, str]:
     """Format a run's conditions for display, one entry per condition."""
     return {label: ", ".join(map(_text, values)) for label, values in _by_label(conditions).items()}
 
@@ -123,7 +123,7 @@ def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str
     """Return both values of each condition in which two runs differ; empty if either recorded none."""
     if not (before and after):
         return {}
-    first, second = labelled(before), labelled(after)
+    first, second = labeled(before), labeled(after)
     return {
         label: (first.get(label, "(none)"), second.get(label, "(none)"))
         for label in first | second

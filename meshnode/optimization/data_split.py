@@ -42,9 +42,9 @@ def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: 
     taken: None if unknown, as for a plain function. Then all fields count that are not named like a label or an id.
     """
     fields = sorted({name for example in examples for name in example if isinstance(name, str)})
-    unlabelled = [name for name in fields if not is_label_name(name)]
-    guessed = [name for name in unlabelled if not _BOOKKEEPING.fullmatch(name)]
-    inputs = Inputs(sorted({*fields} & {*(taken or ())}) or guessed or unlabelled or fields)
+    unlabeled = [name for name in fields if not is_label_name(name)]
+    guessed = [name for name in unlabeled if not _BOOKKEEPING.fullmatch(name)]
+    inputs = Inputs(sorted({*fields} & {*(taken or ())}) or guessed or unlabeled or fields)
     if not (demos := [set(map(_text, demo.values())) for demo in _demos_in(base)]):
         return inputs
     # By value, because a predictor may have its own name for an input.

@@ -1,4 +1,4 @@
-"""Groups labelled examples so that one demo from each group makes a diverse set. Calls no model.
+"""Groups labeled examples so that one demo from each group makes a diverse set. Calls no model.
 
 Examples are grouped by label if they have one. While there are fewer groups than demos to show, the largest is split
 by its words (bisecting k-means over TF-IDF vectors). Weights are integers, so every node finds the same groups.
@@ -42,7 +42,7 @@ class DemoGroups:
         return rng.sample(chosen, len(chosen))
 
     def fill(self, given: Sequence[Example], count: int, rng: random.Random) -> list[dict[str, Any]]:
-        """Return `count` demos of different groups: the given ones first, then draws that favour typical ones."""
+        """Return `count` demos of different groups: the given ones first, then draws that favor typical ones."""
         chosen: dict[int | bytes, Example] = {}
         for demo in given:
             key = _key(demo)

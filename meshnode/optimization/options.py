@@ -24,7 +24,7 @@ class OptimizationOptions(RunOptions, total=False):
     strategy: the name of a search strategy. options: passed to it.
     reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
     max_trials: the number of candidates to try, including the base. budget: an alias of it.
-    train: labelled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
+    train: labeled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
     test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
         from the demos' half if there is one; 0 for none.
     race: drop candidates that trail, instead of scoring each on every example.

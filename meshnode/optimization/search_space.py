@@ -49,7 +49,7 @@ Domain: TypeAlias = OneOf | Range
 class Space:
     """The set of candidate states.
 
-    base: the starting state, and the first candidate. demos: labelled examples, of which a state holds at most
+    base: the starting state, and the first candidate. demos: labeled examples, of which a state holds at most
     `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
     examples: the scoring set. version: lower for a run that an earlier release started. Resuming replays the
     strategy, so it must propose what it did then. Version 1 does not race; 2 splits by whole rows, and scores a

@@ -1,7 +1,7 @@
 """Search strategies: each proposes candidates and learns from their scores. Deterministic given the RNG.
 
 random     samples independent states
-bootstrap  runs the program on labelled examples and uses its correct runs as demos (Khattab et al. 2023)
+bootstrap  runs the program on labeled examples and uses its correct runs as demos (Khattab et al. 2023)
 beam       keeps the best `width` states and tries `branches` mutations of each
 genetic    tournament selection, crossover, mutation and elitism (Holland 1975)
 
@@ -74,8 +74,8 @@ class RandomSearch:
 class Bootstrap:
     """Collects demos from successful runs, then tries subsets of them.
 
-    A teacher (the base with some labelled demos) runs on up to `collect` other examples. Its correct predictions become
-    demos, reasoning included. If they are too few or too alike for a full set, labelled examples complete it.
+    A teacher (the base with some labeled demos) runs on up to `collect` other examples. Its correct predictions become
+    demos, reasoning included. If they are too few or too alike for a full set, labeled examples complete it.
     """
 
     def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH, collect: int = 100) -> None:

@@ -219,7 +219,7 @@ class TrialRunner:
             if row.error is None and row.score >= threshold and isinstance(row.prediction, Mapping)
         ]
         if not demos:
-            log.warning(f"none of the teacher's predictions scored {threshold:g}, so all demos are labelled examples")
+            log.warning(f"none of the teacher's predictions scored {threshold:g}, so all demos are labeled examples")
         return demos
 
     def _changed(self, evaluation: BatchedEvaluation) -> None:

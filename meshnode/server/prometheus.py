@@ -282,7 +282,7 @@ def _detached_runs(node: ServedNode) -> Iterator[Metric]:
 
 
 def _errors(errors: Mapping[str, int]) -> Iterator[Metric]:
-    """Yield error counts by category, labelled with severity and remedy."""
+    """Yield error counts by category, labeled with severity and remedy."""
     counted = CounterMetricFamily(
         "meshnode_errors", "Peer requests that returned an error.", labels=["category", "severity", "helps"]
     )

@@ -19,7 +19,7 @@ from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
-from meshnode.evaluation.conditions import labelled
+from meshnode.evaluation.conditions import labeled
 from meshnode.evaluation.labels import SAMPLE_ROWS, label_fields, split
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.request_rows import split_request
@@ -123,7 +123,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             "settings": run.settings,
             "go_on": resume_hint(run.run),
             "summary": {name: value for name, value in data.items() if name not in ("state", PROGRESS)},
-            "conditions": {} if is_running else {name: text[:WHOLE] for name, text in labelled(run.conditions).items()},
+            "conditions": {} if is_running else {name: text[:WHOLE] for name, text in labeled(run.conditions).items()},
             "score": run.score,
             "done": done,
             "failed": failed,
@@ -269,7 +269,7 @@ def _brief(row: Finished, labels: Collection[str] | None) -> dict[str, Any]:
 
 
 def _isolated(fields: Any) -> Any:
-    """Isolate bidirectional text, so that one field cannot reorder its neighbours on the line."""
+    """Isolate bidirectional text, so that one field cannot reorder its neighbors on the line."""
     if not isinstance(fields, Mapping) or len(fields) < 2:
         return fields
     return {

@@ -1,6 +1,6 @@
 """Enforces timeouts on workers that are too blocked to do so themselves.
 
-A coroutine may block the loop, or C code may hold the GIL (a backtracking regex). The worker is first signalled, which
+A coroutine may block the loop, or C code may hold the GIL (a backtracking regex). The worker is first signaled, which
 ends only the blocking coroutine. If that fails, it is killed and its other jobs are retried. The culprit is the job
 whose thread uses CPU; if there is none, the overdue jobs are retried in isolation.
 """

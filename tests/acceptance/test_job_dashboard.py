@@ -1,4 +1,4 @@
-"""An unmodified DSPy optimisation as a job, watched in the browser on another node and read with `meshnode runs`."""
+"""An unmodified DSPy optimization as a job, watched in the browser on another node and read with `meshnode runs`."""
 
 import json
 import re

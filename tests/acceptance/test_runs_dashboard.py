@@ -11,7 +11,7 @@ import pytest
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
 
-APP = "tests.acceptance.labelling_app:app"
+APP = "tests.acceptance.labeling_app:app"
 COMPLETION = {
     "choices": [{"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "good"}}],
     "usage": {"prompt_tokens": 10, "completion_tokens": 10, "total_tokens": 20},
@@ -47,7 +47,7 @@ def model():
 def test_run_is_watched_and_cancelled_from_another_node(model, cluster, page, complaints, tmp_path):  # noqa: F811
     from playwright.sync_api import expect
 
-    models, data, out = (tmp_path / name for name in ("models.toml", "reviews.csv", "labelled.jsonl"))
+    models, data, out = (tmp_path / name for name in ("models.toml", "reviews.csv", "labeled.jsonl"))
     models.write_text(
         f'[models.m]\nbase = "http://127.0.0.1:{model.server_port}/v1"\nprice_input = 0\nprice_output = 10\n'
     )

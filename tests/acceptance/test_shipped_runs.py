@@ -157,7 +157,7 @@ def test_projects_run_side_by_side_and_survive_the_laptop_and_a_host(lab):
     assert [lab.score(run) for run in runs] == [100, 100]
 
 
-def test_optimisation_ships_and_a_bad_project_is_rejected_at_submission(lab):
+def test_optimization_ships_and_a_bad_project_is_rejected_at_submission(lab):
     lab.start("a")
     lab.gate.touch()
     folder = lab.project("yes")

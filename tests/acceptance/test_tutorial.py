@@ -26,7 +26,7 @@ def test_tutorial(tmp_path):
     folder = Path(shutil.copytree(ROOT / "examples/tickets", tmp_path / "tickets"))
     (folder / "models.toml").write_text(with_free_ports((folder / "models.toml").read_text()))
     page = with_free_ports((ROOT / "docs/tutorial.md").read_text())
-    servers, compare, optimise, check, promote, call, roll_back = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    servers, compare, optimize, check, promote, call, roll_back = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     environment = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "HOME": str(tmp_path),
@@ -62,7 +62,7 @@ def test_tutorial(tmp_path):
             return sum(one["calls"] for one in spent if one["model"] == "big")
 
         before = reflections()
-        assert "held-out score" in shell(optimise).stdout
+        assert "held-out score" in shell(optimize).stdout
         assert reflections() > before
 
         assert re.search(r"which is +better", shell(check).stdout)

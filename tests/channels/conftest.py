@@ -38,7 +38,7 @@ def echo(incoming: Incoming) -> bytes:
     return incoming.body
 
 
-class EveryPeerTunnelled:
+class EveryPeerTunneled:
     """Implements `Tunnels` with a plain connection to the peer's address."""
 
     def __init__(self, channels: Callable[[], ChannelSet]) -> None:
@@ -79,7 +79,7 @@ class Mesh:
     ) -> ChannelSet:
         options["specs"] = specs
         if self.kind == "tunnel":
-            options["tunnels"] = EveryPeerTunnelled(lambda: node)
+            options["tunnels"] = EveryPeerTunneled(lambda: node)
         if self.kind == "memory":
             node = self.network.open(node_id, handler=handler, limits=limits, timing=timing, **options)
         else:

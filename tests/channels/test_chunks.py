@@ -170,9 +170,9 @@ def test_a_call_is_moving_while_its_body_waits_behind_progress() -> None:
     assert not any(caller.chunks.is_moving("b", call_id) for call_id in (7, 8, 9))
 
 
-def run(pace: ChunkWindow, *, way_s: float, chunks_per_s: float, acknowledgements: int = 5000) -> None:
-    """Simulate acknowledgements from a link with a fixed delay and one bottleneck queue."""
-    for _ in range(acknowledgements):
+def run(pace: ChunkWindow, *, way_s: float, chunks_per_s: float, acknowledgments: int = 5000) -> None:
+    """Simulate acknowledgments from a link with a fixed delay and one bottleneck queue."""
+    for _ in range(acknowledgments):
         pace.acknowledged(max(way_s, pace.window / chunks_per_s))
 
 
@@ -198,7 +198,7 @@ def test_window_shrinks_under_congestion_and_adapts_to_a_new_route() -> None:
     pace = ChunkWindow(2)
     run(pace, way_s=0.02, chunks_per_s=250)
     wide = pace.window
-    run(pace, way_s=0.02, chunks_per_s=25, acknowledgements=500)
+    run(pace, way_s=0.02, chunks_per_s=25, acknowledgments=500)
     assert pace.window < wide / 2
-    run(pace, way_s=0.1, chunks_per_s=250, acknowledgements=20_000)  # the higher latency becomes the new base
+    run(pace, way_s=0.1, chunks_per_s=250, acknowledgments=20_000)  # the higher latency becomes the new base
     assert pace.window > wide

@@ -220,7 +220,7 @@ async def test_large_bodies_do_not_block_small_ones(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("spec", CHANNELS, ids=lambda spec: spec.name)
-async def test_a_body_over_the_limit_is_refused_before_it_is_sent(mesh: Mesh, spec) -> None:  # type: ignore[no-untyped-def]  # parametrised
+async def test_a_body_over_the_limit_is_refused_before_it_is_sent(mesh: Mesh, spec) -> None:  # type: ignore[no-untyped-def]  # parametrized
     a, b = await mesh.open("a"), await mesh.open("b", lambda incoming: bytes(spec.body_bytes + 1))
     with pytest.raises(TooLarge, match="exceeds the limit"):
         await a[spec.name].request("b", "echo", bytes(spec.body_bytes + 1))
@@ -460,7 +460,7 @@ async def test_statistics_report_traffic_by_peer(mesh: Mesh) -> None:
     a, b = await mesh.open("a"), await mesh.open("b")
     for _ in range(20):
         await a["inference"].request("b", "echo", bytes(100))
-    # The last acknowledgements may still be in flight.
+    # The last acknowledgments may still be in flight.
     await until(
         lambda: a.statistics()["inference"]["bytes_sent"] == b.statistics()["inference"]["bytes_received"] > 2000
     )

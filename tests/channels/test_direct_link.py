@@ -226,7 +226,7 @@ async def test_slow_response_does_not_close_the_link(two: NodePair, monkeypatch:
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 60.0)
     two.gate.clear()
     call = asyncio.ensure_future(two.a["inference"].request("b", "late", b"2"))
-    await until(lambda: not link._unacked, "the acknowledgement")
+    await until(lambda: not link._unacked, "the acknowledgment")
     assert not call.done()
     two.gate.set()
     assert await call == b"2"

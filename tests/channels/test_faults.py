@@ -58,7 +58,7 @@ async def test_coordination_drops_and_counts_repeats(memory: Mesh) -> None:
     memory.network.faults = Faults(duplication=1.0)
     for n in range(5):
         await a["coordination"].cast("b", "put", str(n).encode())
-    # At least: on a busy machine some are sent again before their acknowledgement is read.
+    # At least: on a busy machine some are sent again before their acknowledgment is read.
     await until(lambda: b["coordination"].statistics()["dropped"].get("duplicate", 0) >= 5)
     assert received == [b"0", b"1", b"2", b"3", b"4"]
 
@@ -92,7 +92,7 @@ async def test_coordinations_queue_is_bounded_and_refuses(memory: Mesh) -> None:
     await asyncio.wait_for(asyncio.gather(*casts), 25)
 
 
-async def test_restarted_receiver_resumes_after_the_last_acknowledgement(memory: Mesh) -> None:
+async def test_restarted_receiver_resumes_after_the_last_acknowledgment(memory: Mesh) -> None:
     first: list[bytes] = []
     second: list[bytes] = []
     a, b = await memory.open("a"), await memory.open("b", lambda incoming: first.append(incoming.body))
@@ -229,7 +229,7 @@ async def test_a_skewed_wall_clock_does_not_matter(memory: Mesh, monkeypatch: py
 
 
 @pytest.mark.parametrize("spec", [TELEMETRY, REAL_TIME], ids=lambda spec: spec.name)
-async def test_a_flood_is_bounded_by_the_loss_rule(memory: Mesh, spec) -> None:  # type: ignore[no-untyped-def]  # parametrised
+async def test_a_flood_is_bounded_by_the_loss_rule(memory: Mesh, spec) -> None:  # type: ignore[no-untyped-def]  # parametrized
     """A blocked peer has a bounded queue; the oldest messages are dropped and counted."""
     received: list[int] = []
     small = structs.replace(spec, queue_messages=50, stale_s=30.0)

@@ -14,7 +14,7 @@ from msgspec import structs
 from channels import tunnel
 from channels.direct_handshake import receive_exactly
 from channels.errors import Unreachable
-from tests.channels.conftest import FAST, EveryPeerTunnelled, Mesh
+from tests.channels.conftest import FAST, EveryPeerTunneled, Mesh
 from tests.support.waiting import until
 
 
@@ -74,7 +74,7 @@ async def test_a_silent_splice_ends(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_request_fails_with_the_reason_why_its_tunnel_did(zeromq: Mesh) -> None:
-    class NoRelay(EveryPeerTunnelled):
+    class NoRelay(EveryPeerTunneled):
         async def dial(self, *_: str) -> socket.socket:
             raise ConnectionError("the relay is down")
 
@@ -85,7 +85,7 @@ async def test_a_request_fails_with_the_reason_why_its_tunnel_did(zeromq: Mesh) 
 
 
 async def test_only_a_persistent_connection_stays_open_while_idle(zeromq: Mesh) -> None:
-    class KeepsRelay(EveryPeerTunnelled):
+    class KeepsRelay(EveryPeerTunneled):
         def is_persistent(self, peer: str) -> bool:
             return peer == "relay"
 

@@ -52,7 +52,7 @@ async def write():
         for temperature in (0.1, 0.2, 0.3):
             await node.programs.promote("staged", {"variables": {"temperature": temperature}}, source="a test")
         await node.programs.rollback("staged")
-        await optimise(node)
+        await optimize(node)
         for name, stage in EVALUATIONS.items():
             await evaluate(node, name, stage)
         return {
@@ -77,8 +77,8 @@ async def evaluate(node, name, stage):
         await (run.pause() if name == "paused" else run.cancel())
 
 
-async def optimise(node):
-    """Finish one optimisation, and pause another after some of its trials."""
+async def optimize(node):
+    """Finish one optimization, and pause another after some of its trials."""
     data = [{"text": "abc", "answer": "cba", "latency_s": 0.3}]
     options = {"metric": "same", "variables": ["temperature"], "budget": TRIALS, "parallel": 1}
     await (await node.detached.optimize("reverse", data, name="optimised", **options)).wait(60)

@@ -1,4 +1,4 @@
-"""The current code continues a release's detached runs, and honours its API keys and promotions."""
+"""The current code continues a release's detached runs, and honors its API keys and promotions."""
 
 import json
 import shutil

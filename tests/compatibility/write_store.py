@@ -121,7 +121,7 @@ async def set_variables(variables):
 
 
 async def store_runs(node, url, model_program):
-    """Store an evaluation, an optimisation and, if supported, an evaluation that calls a model."""
+    """Store an evaluation, an optimization and, if supported, an evaluation that calls a model."""
     data = [{"text": text, "answer": text[::-1]} for text in ("abc", "né", "x" * 40, "wrong")]
     data[-1]["answer"] = "?"
     result = await node.evaluate("reverse", data, metric="same", runs=url)

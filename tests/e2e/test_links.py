@@ -26,7 +26,7 @@ async def echo(args: object, context: object) -> object:
 
 @pytest.fixture
 async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
-    # Default behaviour, with a shorter idle timeout. The faster gossip profile would overload the shared event loop.
+    # Default behavior, with a shorter idle timeout. The faster gossip profile would overload the shared event loop.
     monkeypatch.setattr("meshnode.node.listeners.Timing", partial(Timing, idle_s=0.5, housekeeping_s=0.1))
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []

@@ -144,7 +144,7 @@ async def test_retry_scores_a_stored_prediction_before_it_runs_the_program(nodes
 
 @pytest.mark.parametrize(("service", "breaks_at"), [("search", 45), ("index", 3)])
 @pytest.mark.sweep
-async def test_optimisation_scores_no_candidate_during_an_outage(nodes, app, service, breaks_at):
+async def test_optimization_scores_no_candidate_during_an_outage(nodes, app, service, breaks_at):
     node = await nodes.start("a", app=app, workers=1)
     world.breaks_at[service] = breaks_at
     options = {"instructions": ["x", "y", "z"], "max_demos": 0, "max_trials": 4, "parallel": 1}

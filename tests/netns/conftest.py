@@ -5,7 +5,7 @@
       |-- mn…-b   10.77.0.2
       `-- mn…-c   10.77.0.3      (and mn…-d, where four are needed)
 
-All changes are confined to these namespaces. A link is cut in one direction with a wrong permanent neighbour entry,
+All changes are confined to these namespaces. A link is cut in one direction with a wrong permanent neighbor entry,
 which drops packets silently and needs only iproute2.
 """
 
@@ -125,7 +125,7 @@ class Lab:
     def cut(self, sender: str, receiver: str) -> None:
         """Drop packets from `sender` to `receiver`, in that direction only."""
         ip(
-            "neighbour", "replace", _ADDRESS[receiver], "lladdr", _NOBODY, "dev", "eth0", "nud", "permanent",
+            "neighbor", "replace", _ADDRESS[receiver], "lladdr", _NOBODY, "dev", "eth0", "nud", "permanent",
             inside=self.namespace(sender),
         )  # fmt: skip
         self.cuts.add((sender, receiver))
@@ -138,7 +138,7 @@ class Lab:
     def heal(self) -> None:
         """Restore all links."""
         for sender, receiver in self.cuts:
-            ip("neighbour", "del", _ADDRESS[receiver], "dev", "eth0", inside=self.namespace(sender))
+            ip("neighbor", "del", _ADDRESS[receiver], "dev", "eth0", inside=self.namespace(sender))
         self.cuts.clear()
 
     # Nodes.

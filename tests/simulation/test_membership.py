@@ -1,6 +1,6 @@
 """Membership's production core under the virtual clock: convergence, failure detection and healing, with faults.
 
-One run per behaviour, small where size does not matter; `membership_report` measures the same at length.
+One run per behavior, small where size does not matter; `membership_report` measures the same at length.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A fork server that starts CLI processes without paying for imports each time.
 
 Each command has its own arguments, environment, working directory, output files, signals and exit code. Interpreter
-start-up behaviour is tested separately with real processes.
+start-up behavior is tested separately with real processes.
 
 A test sends one JSON line, with descriptors for stdout and stderr. The server forks and replies "+ PID", then "- PID
 CODE" when the command exits.

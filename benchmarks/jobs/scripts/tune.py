@@ -1,4 +1,4 @@
-"""An ordinary DSPy optimisation, which knows nothing of meshnode: `python tune.py OPTIMIZER [METRIC_CALLS [SEED]]`.
+"""An ordinary DSPy optimization, which knows nothing of meshnode: `python tune.py OPTIMIZER [METRIC_CALLS [SEED]]`.
 
 It shuffles without a seed by default, and its data has duplicates, whose requests race for DSPy's cache.
 """
@@ -16,7 +16,7 @@ def is_right(example, prediction, trace=None, pred_name=None, pred_trace=None): 
     return float(prediction.team == example.team)
 
 
-def optimise(name, program, train, validation):
+def optimize(name, program, train, validation):
     common = {"metric": is_right, "num_threads": THREADS}
     if name == "simba":
         return dspy.SIMBA(bsize=8, max_steps=2, **common).compile(program, trainset=train)
@@ -37,5 +37,5 @@ if len(sys.argv) > 3:
     random.seed(sys.argv[3])
 random.shuffle(tickets)
 began = time.monotonic()
-optimise(sys.argv[1], dspy.ChainOfThought("text -> team"), tickets[:80], tickets[80:]).save("best.json")
+optimize(sys.argv[1], dspy.ChainOfThought("text -> team"), tickets[:80], tickets[80:]).save("best.json")
 print(f"took {time.monotonic() - began:.3f} s")

@@ -190,13 +190,13 @@ def evaluate(
             print_warnings(result, f"{label}: ")
         exit_by_score([max((one for _, one in raced if "dropped" not in one), key=itemgetter("score"))], fail_under)
         return
-    labelled: list[tuple[str, dict[str, Any]]] = []
+    labeled: list[tuple[str, dict[str, Any]]] = []
     again = found.examples if found.total is not None else None
     with found.in_use(), ExitStack() as finally_print:
         for (label, variant), number in product(variants.items(), range(repeat)):
             with EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and is_single) as rows:
                 result = client.evaluate(program, found.examples, given | variant, rows.take, keep=keep)
-                labelled.append((label, result))
+                labeled.append((label, result))
                 if not is_single and (error := next((row.error for row in rows.worst() if row.error), None)):
                     example = f"{error.type}: {shorten(error.message, 200)}"
                     print_status(f"{label or f'run {number + 1}'}: {result['failed']} rows failed, e.g. {example}")
@@ -207,10 +207,10 @@ def evaluate(
                         print_result(result, rows, as_json=as_json)
                 elif len(variants) == 1 and not as_json:
                     print_line(f"{number + 1:>4}  {result['score']:.2f}")
-                elif len(variants) > 1 and len(labelled) == 1:  # a later failure must not lose this result
-                    finally_print.callback(print_variants, labelled, as_json=as_json)
-    results = [result for _, result in labelled]
-    for label, result in labelled:
+                elif len(variants) > 1 and len(labeled) == 1:  # a later failure must not lose this result
+                    finally_print.callback(print_variants, labeled, as_json=as_json)
+    results = [result for _, result in labeled]
+    for label, result in labeled:
         print_warnings(result, f"{label}: " if len(variants) > 1 else "")
     if repeat > 1 and len(variants) == 1:
         _print_repeats(results, as_json=as_json)
@@ -219,7 +219,7 @@ def evaluate(
     if budget is not None and has_run and not any("spent" in result for result in results):
         print_status("--budget had no effect: no mesh model or dspy.LM was called, and other clients are not counted")
     for label in variants:
-        exit_by_score([result for own, result in labelled if own == label], fail_under)
+        exit_by_score([result for own, result in labeled if own == label], fail_under)
 
 
 def exit_by_score(results: list[dict[str, Any]], fail_under: float | None) -> None:

@@ -107,7 +107,7 @@ class InProcessProgramClient(ProgramClient):
         *,
         keep: bool | None,
     ) -> list[tuple[str, dict[str, Any]]]:
-        """Race the variants, and return their labelled summaries. Those of dropped variants have "dropped"."""
+        """Race the variants, and return their labeled summaries. Those of dropped variants have "dropped"."""
         options = self._evaluate_options(options, keep)
         reported: set[str] = set()
 

@@ -83,7 +83,7 @@ def run(
     if out is not None:
         table_format(out)
     elif not detach:
-        raise click.UsageError("specify where to write the rows, for example --out labelled.csv")
+        raise click.UsageError("specify where to write the rows, for example --out labeled.csv")
     options = request_options(NO_METRIC, state, name=name, **flags)
     dataset = precheck_files(data, columns, NO_METRIC, flags["limit"])
     options["total"] = dataset.total

@@ -45,7 +45,7 @@ def variants_of(models: Sequence[str], states: Sequence[Path], name: str | None)
 
 
 def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json: bool) -> None:
-    """Print the labelled results side by side."""
+    """Print the labeled results side by side."""
     from meshnode.cli.runs.rows import format_interval
 
     if as_json:

@@ -25,7 +25,7 @@ from meshnode.errors import InvalidInput, MeshError
 POLL_S = 0.1
 STATUS_S = 1.0
 _ACTIVE = ("queued", "running")
-#: Line control, colours and the cursor movements of progress bars. A terminal gets no other control sequence.
+#: Line control, colors and the cursor movements of progress bars. A terminal gets no other control sequence.
 _HARMLESS = re.compile(r"([\n\r\t]|\x1b\[[\d;]*[mAK])")
 
 

@@ -44,7 +44,7 @@ def lm() -> None:
 @click.option("--model", metavar="NAME", default="tiny", help="The model's name.")
 @click.option("--key-file", metavar="FILE", type=PATH, help="A file with the API key that clients must send.")
 @click.option("--ready-file", metavar="FILE", type=PATH, help='Write {"base", "pid"} to this file when ready.')
-def serve(host: str, port: int, key_file: Path | None, ready_file: Path | None, **behaviour: Any) -> None:
+def serve(host: str, port: int, key_file: Path | None, ready_file: Path | None, **behavior: Any) -> None:
     """Serve the embedded model until SIGTERM or Ctrl-C.
 
     It prints its address.
@@ -53,7 +53,7 @@ def serve(host: str, port: int, key_file: Path | None, ready_file: Path | None, 
     from meshnode.models.embedded.server import run_server
 
     key = None if key_file is None else _read_key(key_file)
-    run_server(host, port, Settings(key=key, **behaviour), ready_file=ready_file)
+    run_server(host, port, Settings(key=key, **behavior), ready_file=ready_file)
 
 
 def _read_key(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""Runs the node for `meshnode start` until it is signalled or leaves the mesh."""
+"""Runs the node for `meshnode start` until it is signaled or leaves the mesh."""
 
 from __future__ import annotations
 

@@ -243,7 +243,7 @@ def _print(
     conditions: dict[str, Any] | None = None,
 ) -> None:
     from meshnode.cli.runs.rows import format_spend, score_pairs
-    from meshnode.evaluation.conditions import labelled, mixed
+    from meshnode.evaluation.conditions import labeled, mixed
     from meshnode.evaluation.pinning import PINNED
     from meshnode.runs import title_of
     from meshnode.storage.pruning import AUTOSAVED
@@ -274,7 +274,7 @@ def _print(
             "began": _when(run.created),
             **settings,
             **({"pinned": "variables"} if PINNED in run.settings else {}),
-            **{label: brief(text) for label, text in labelled(conditions or {}).items()},
+            **{label: brief(text) for label, text in labeled(conditions or {}).items()},
             **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
             **(held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}),
             **shown,

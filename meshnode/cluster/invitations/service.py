@@ -116,7 +116,7 @@ class Issuer:
 async def create_invitation(
     mesh: Mesh, expires_in_s: float, address: str = "", relay_address: str = ""
 ) -> tuple[Member, Invitation, str]:
-    """Return the issuer, a new invitation and its token. A member that cannot be dialled asks one that can.
+    """Return the issuer, a new invitation and its token. A member that cannot be dialed asks one that can.
 
     address: the issuer's HOST or HOST:PORT as joiners know it. relay_address: the one by which this node reaches its
     relay, if it has one. Behind a router, that is more useful than the address that the relay advertises.

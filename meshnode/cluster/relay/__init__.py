@@ -23,6 +23,6 @@ Stopping. A relay asks its members to move, or to finish their work, before it c
 Limits. The relay buffers 64 KiB per tunnel and direction, and stops reading when the receiver is slow. It drops
 datagrams for a session that is not being read.
 
-`reachability` asks a member whether this node can be dialled, and `monitor` repeats that when the network changes.
+`reachability` asks a member whether this node can be dialed, and `monitor` repeats that when the network changes.
 `network` assembles these parts behind the interfaces that membership and the channels use.
 """

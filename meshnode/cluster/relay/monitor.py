@@ -1,6 +1,6 @@
 """Decides how peers reach this node, directly or through a relay: at join, and again when the network changes.
 
-The node advertises an address once a member has dialled it (`reachability`). If the member can dial none, the node
+The node advertises an address once a member has dialed it (`reachability`). If the member can dial none, the node
 becomes outbound-only. While nobody responds it keeps its address, because an outage does not show that the address is
 wrong.
 """

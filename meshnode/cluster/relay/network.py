@@ -154,7 +154,7 @@ class RelayNetwork:
     async def resolve(self, address: str) -> list[SocketAddress]:
         """All socket addresses of a seed. Raises OSError, ConfigError."""
         if is_virtual(address):
-            raise ConfigError("that member is outbound-only; use one that can be dialled as the seed")
+            raise ConfigError("that member is outbound-only; use one that can be dialed as the seed")
         try:
             return await self._carrier.resolve(address)
         except ConfigError:
@@ -183,7 +183,7 @@ class RelayNetwork:
         """Refer a joiner to this node's relay, if it is outbound-only."""
         if not self.monitor.reason:
             return None
-        reason = f"{self._membership.me.name} is outbound-only; use a member that can be dialled as the seed"
+        reason = f"{self._membership.me.name} is outbound-only; use a member that can be dialed as the seed"
         return JoinRejection(request.nonce, self._node_id, reason, retry=True, redirect=self._uplink.endpoint)
 
     def on_dial_back(self, message: DialBackRequest | DialBackReport, source: str) -> None:

@@ -57,7 +57,7 @@ def relay_of(member: Member) -> str | None:
 
 
 def describe_route(member: Member) -> dict[str, bool | str | None]:
-    """Return the JSON fields that say how a member is reached; none if it is dialled directly."""
+    """Return the JSON fields that say how a member is reached; none if it is dialed directly."""
     return {"outbound_only": True, "relay": relay_of(member)} if member.outbound_only else {}
 
 

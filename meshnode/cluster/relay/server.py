@@ -85,7 +85,7 @@ class Relay:
         self._receive = receive
         self._local_channels = local_channels
         self._sessions: dict[bytes, _Attached] = {}  # by handle
-        self._dialled: dict[bytes, asyncio.Future[socket.socket]] = {}  # by token
+        self._dialed: dict[bytes, asyncio.Future[socket.socket]] = {}  # by token
         self._tasks: set[asyncio.Task[None]] = set()
         self._unauthenticated = 0
         self.tunnels = 0
@@ -157,19 +157,19 @@ class Relay:
         attached, token = self._sessions.get(handle), secrets.token_bytes(TOKEN_BYTES)
         if attached is None or not attached.session.request_dial(token, channel):
             raise ConnectionError(f"it is not connected to its relay, {self._membership.me.name}")
-        dialled: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
-        self._dialled[token] = dialled
+        dialed: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
+        self._dialed[token] = dialed
         try:
-            await asyncio.wait([dialled], timeout=DIAL_BACK_TIMEOUT_S)
+            await asyncio.wait([dialed], timeout=DIAL_BACK_TIMEOUT_S)
         except asyncio.CancelledError:
-            if dialled.done():
-                dialled.result().close()
+            if dialed.done():
+                dialed.result().close()
             raise
         finally:
-            del self._dialled[token]
-        if not dialled.done():
+            del self._dialed[token]
+        if not dialed.done():
             raise ConnectionError(f"it does not respond to its relay, {self._membership.me.name}")
-        return dialled.result()
+        return dialed.result()
 
     # Requests.
 
@@ -248,7 +248,7 @@ class Relay:
             self.tunnels -= 1
 
     async def _accept_dial(self, connection: socket.socket, request: Accept, source: str) -> None:
-        response: RelayResponse = Opened("" if request.token in self._dialled else "the request has expired")
+        response: RelayResponse = Opened("" if request.token in self._dialed else "the request has expired")
         await protocol.respond(connection, response, self._envelope, source)
-        if (dialled := self._dialled.get(request.token)) is not None and not dialled.done():
-            dialled.set_result(connection.dup())  # the original closes with this task
+        if (dialed := self._dialed.get(request.token)) is not None and not dialed.done():
+            dialed.set_result(connection.dup())  # the original closes with this task

@@ -23,7 +23,7 @@ class Flag:
 
 @dataclass(frozen=True, slots=True)
 class Unset:
-    """Describes the behaviour of a setting whose default is None or empty."""
+    """Describes the behavior of a setting whose default is None or empty."""
 
     text: str
 

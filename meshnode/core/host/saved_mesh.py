@@ -72,7 +72,7 @@ class SavedMesh:
     def client_settings(self) -> dict[str, Any]:
         """Return the `Config` arguments with which a temporary client joins while this machine's node is stopped.
 
-        `seeds` is empty if the mesh has no other member that can be dialled.
+        `seeds` is empty if the mesh has no other member that can be dialed.
         """
         seeds = dict.fromkeys([*self.settings.get("seeds", ()), *self._known_peers()])
         shared = {name: self.settings[name] for name in MESH_WIDE_SETTINGS if name in self.settings}

@@ -31,15 +31,15 @@ def warn_of_summary_rows(rows: Iterable[dict[str, str]], name: str) -> Iterator[
         _warn(name, "first", "units", sample[0])
     sums = dict.fromkeys(sample[0], 0.0) if sample else {}  # of the numeric columns, without the last row
     last: dict[str, str] = {}
-    count = labelled = 0
+    count = labeled = 0
     for row in chain(sample, rows):
         if last:
             count += 1
-            labelled += _has_label(last)
+            labeled += _has_label(last)
             sums = {key: total + value for key, total in sums.items() if (value := _number(last[key])) is not None}
         last = dict(row)  # the consumer may change its own
         yield row
-    if count and ((_has_label(last) and 2 * labelled < count) or (count > 2 and _is_sum(last, sums))):
+    if count and ((_has_label(last) and 2 * labeled < count) or (count > 2 and _is_sum(last, sums))):
         _warn(name, "last", "totals", last)
 
 

@@ -49,7 +49,7 @@ _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
 def normalize(text: str) -> str:
-    """Plain SQuAD normalisation after Unicode decomposition, for users' metrics. It drops signs: "-5" becomes "5"."""
+    """Plain SQuAD normalization after Unicode decomposition, for users' metrics. It drops signs: "-5" becomes "5"."""
     text = unicodedata.normalize("NFD", text).lower().translate(_PUNCTUATION)
     return " ".join(_ARTICLES.sub(" ", text).split())
 

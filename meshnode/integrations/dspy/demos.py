@@ -4,7 +4,7 @@ Besides its predictors, a state may contain:
 
     "demos": […]            {predictor: {field: value}} for specific predictors, or a flat {field: value}
                             for all of them, as in DSPy's optimizers
-    "mesh.bootstrap": {…}   makes each run one attempt of `dspy.BootstrapFewShot`: a teacher with labelled
+    "mesh.bootstrap": {…}   makes each run one attempt of `dspy.BootstrapFewShot`: a teacher with labeled
                             examples, the metric with its trace, and one demo per traced predictor
 
 Complex demo values (a pydantic model, a date) are encoded as a string: "\\0" followed by the codec's JSON.
@@ -35,7 +35,7 @@ _CODED = "\0"
 
 
 class BootstrapOptions(msgspec.Struct, frozen=True):
-    """Bootstrap options: the metric's name, DSPy's metric_threshold, and the teacher's labelled examples."""
+    """Bootstrap options: the metric's name, DSPy's metric_threshold, and the teacher's labeled examples."""
 
     metric: str
     threshold: float | None
@@ -103,8 +103,8 @@ class BootstrappedProgram:
         self._inputs_of = inputs_of
         self._context = context
         self._classes = classes
-        labelled = [self._example(fields) for fields in wanted.labelled]
-        self._teacher = dspy.LabeledFewShot(k=len(labelled)).compile(module, trainset=labelled) if labelled else module
+        labeled = [self._example(fields) for fields in wanted.labelled]
+        self._teacher = dspy.LabeledFewShot(k=len(labeled)).compile(module, trainset=labeled) if labeled else module
 
     def __call__(self, inputs: Mapping[str, Any]) -> dict[str, Any]:
         """Run one attempt. Errors from the program or metric propagate."""

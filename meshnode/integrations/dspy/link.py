@@ -111,7 +111,7 @@ class Link:
     def call(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run `module(*args, **kwargs)` on a node, or locally as a fallback."""
         prepared = self._prepare(name, module, args, kwargs, is_async=False)
-        key, reply = self._find_journalled(prepared)
+        key, reply = self._find_journaled(prepared)
         if reply is None and prepared is not None:
             reply = self.wait(self._request(name, *prepared))
         done = None if reply is None else self._read(name, module, reply)
@@ -124,7 +124,7 @@ class Link:
     async def acall(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """The async version of `call`."""
         prepared = self._prepare(name, module, args, kwargs, is_async=True)
-        key, reply = self._find_journalled(prepared)
+        key, reply = self._find_journaled(prepared)
         if reply is None and prepared is not None:
             reply = await asyncio.wrap_future(self._begin(self._request(name, *prepared)))
         done = None if reply is None else self._read(name, module, reply)
@@ -263,7 +263,7 @@ class Link:
     def _run_locally(
         self, module: Any, run: Callable[[], Any], key: bytes | None
     ) -> tuple[dict[str, Any] | None, ForwardResult]:
-        """Run the call in this thread, and also build a reply if it will be journalled."""
+        """Run the call in this thread, and also build a reply if it will be journaled."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
@@ -308,7 +308,7 @@ class Link:
         """Return the models available to a locally built program."""
         return [*self._own_models(), *([dspy.settings.lm] if isinstance(dspy.settings.lm, dspy.LM) else [])]
 
-    def _find_journalled(self, prepared: tuple[bytes, bytes] | None) -> tuple[bytes | None, dict[str, Any] | None]:
+    def _find_journaled(self, prepared: tuple[bytes, bytes] | None) -> tuple[bytes | None, dict[str, Any] | None]:
         """Return the call's journal key and stored reply, if a session is open."""
         if prepared is None or self.journal is None:
             return None, None

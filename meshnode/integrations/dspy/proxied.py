@@ -1,4 +1,4 @@
-"""A pytest plugin that runs every DSPy program on a mesh, to reveal differences from local behaviour.
+"""A pytest plugin that runs every DSPy program on a mesh, to reveal differences from local behavior.
 
     pytest -p meshnode.integrations.dspy.proxied tests/      # should fail exactly where `pytest tests/` fails
 

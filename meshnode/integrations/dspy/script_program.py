@@ -209,7 +209,7 @@ class ScriptProgram:
         return self._metric(example, prediction, *[None] * (self._arguments - 2))
 
     def _demo(self, demo: Mapping[str, Any], predictor: str) -> Any:
-        """Return a labelled example, or a teacher's last call of this predictor, if it made one."""
+        """Return a labeled example, or a teacher's last call of this predictor, if it made one."""
         if TRACE not in demo:
             return self._examples[demo[ROW]]
         calls = [(inputs, outputs) for name, inputs, outputs in self._runs[demo[TRACE]]["steps"] if name == predictor]

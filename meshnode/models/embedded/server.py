@@ -48,13 +48,13 @@ async def serve(host: str, port: int, settings: Settings, on_ready: Callable[[st
     Installs signal handlers, so it needs the main thread. Use `running` otherwise.
     """
     loop = asyncio.get_running_loop()
-    signalled = asyncio.Event()
+    signaled = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, signalled.set)
+        loop.add_signal_handler(number, signaled.set)
     try:
         async with running(settings, host=host, port=port) as server:
             on_ready(server.base)
-            await signalled.wait()
+            await signaled.wait()
     finally:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)

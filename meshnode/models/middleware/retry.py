@@ -2,7 +2,7 @@
 
 A request gives up only after it has tried every endpoint, unless it is invalid (`verdicts`). Only possibly billed
 failures count against `attempts`: server errors, broken responses and timeouts. An unreachable or busy server did no
-work, so the request honours its retry delay, within the policy's time limits. An endpoint that cannot serve the
+work, so the request honors its retry delay, within the policy's time limits. An endpoint that cannot serve the
 request, such as one without credit, is not tried again. Nothing is retried after the first token.
 """
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from meshnode.optimization.demo_groups import word_vectors
 
-NEIGHBOURS = 16  # only an example's nearest candidates count as covering it
+NEIGHBORS = 16  # only an example's nearest candidates count as covering it
 
 
 class Coverage:
@@ -37,10 +37,10 @@ class Coverage:
         self.origins = [column.index(max(column)) for column in zip(*self._similarity, strict=True)]
         for demo, example in enumerate(self.origins):
             self._similarity[example][demo] = 0
-        self._neighbours = [heapq.nlargest(NEIGHBOURS, enumerate(row), lambda one: one[1]) for row in self._similarity]
+        self._neighbors = [heapq.nlargest(NEIGHBORS, enumerate(row), lambda one: one[1]) for row in self._similarity]
         self._covered: list[list[tuple[int, int]]] = [[] for _ in demos]
-        for example, neighbours in enumerate(self._neighbours):
-            for demo, similarity in neighbours:
+        for example, neighbors in enumerate(self._neighbors):
+            for demo, similarity in neighbors:
                 self._covered[demo].append((example, similarity))
 
     def nearest(self, example: int, demos: Sequence[int]) -> tuple[int, int]:
@@ -58,7 +58,7 @@ class Coverage:
             for example, now in self._covered[chosen[-1]] if chosen else ():
                 if now > (before := best[example]):
                     best[example] = now
-                    for demo, similarity in self._neighbours[example]:
+                    for demo, similarity in self._neighbors[example]:
                         if similarity <= before:
                             break
                         gains[demo] -= min(similarity, now) - before

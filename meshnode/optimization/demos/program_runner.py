@@ -31,7 +31,7 @@ from meshnode.optimization.demos.estimate import ATTEMPTS_PER_CANDIDATE, PROBE_R
 from meshnode.optimization.demos.provenance import consistent_with, encode_demo
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, MAX_SCORED, TRACED, RoundSpec, split
 from meshnode.optimization.demos.set_search import Run, SetSearch
-from meshnode.optimization.demos.trace import LABELLED, trace_of
+from meshnode.optimization.demos.trace import LABELED, trace_of
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 
@@ -122,7 +122,7 @@ class CandidateRunner:
 
         await _finishes(run_all(), until)
         found = [
-            good.get(index) or (encode_demo(self.examples[index]), LABELLED)
+            good.get(index) or (encode_demo(self.examples[index]), LABELED)
             for index in sorted(order, key=lambda i: i not in good)
         ]
         return [pair for pair in dict.fromkeys(found) if demo_error(pair[0]) is None][:limit]

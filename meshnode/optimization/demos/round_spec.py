@@ -27,7 +27,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
     train: a packed list of examples.
     threshold: the minimum score for a run to become a demo; None accepts any truthy score, as DSPy does.
     state: the program's JSON state; empty for the default.
-    labelled: the number of labelled examples a DSPy program sees while bootstrapping.
+    labelled: the number of labeled examples a DSPy program sees while bootstrapping.
     runs: the maximum number of scoring runs per validator.
     """
 

@@ -146,7 +146,7 @@ class Demos:
         deadline_s: the time limit; None derives one that allows all runs.
         threshold: the minimum score for a run to become a demo; None accepts any truthy score.
         state: the program's initial state, as for `evaluate`.
-        labelled: the number of labelled examples a DSPy program sees while bootstrapping.
+        labelled: the number of labeled examples a DSPy program sees while bootstrapping.
         runs: the maximum number of scoring runs per node; the deadline may allow fewer.
         on_progress: called with each progress update.
         """

@@ -17,7 +17,7 @@ import msgspec
 from consensus.selection.candidates import MAX_TRACE_BYTES, trace_error
 from meshnode.core.text.json_text import to_common_json
 
-LABELLED = b"[]"
+LABELED = b"[]"
 
 _PLAIN = (str, int, float, bool, type(None))
 

@@ -324,7 +324,7 @@ class Validator:
                         await self.send(peer, effect.message)
 
     async def send(self, peer: str, message: Message) -> None:
-        """Send a vote message without waiting for an acknowledgement. Simplex resends lost ones."""
+        """Send a vote message without waiting for an acknowledgment. Simplex resends lost ones."""
         if self._in_flight[peer] >= MAX_IN_FLIGHT:
             return
         self._in_flight[peer] += 1

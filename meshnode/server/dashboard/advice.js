@@ -1,7 +1,7 @@
 // Advice panel: controller decisions with their reasons and effects.
 "use strict";
 
-const DECISION_STATES = { advised: "suspect", measured: "suspect", kept: "alive", undone: "dead" }; // reuses the member state colours
+const DECISION_STATES = { advised: "suspect", measured: "suspect", kept: "alive", undone: "dead" }; // reuses the member state colors
 const DECISION_WORDS = { advised: "advised", measured: "applied, measuring", kept: "applied", undone: "undone" };
 const DECISIONS = 12;
 

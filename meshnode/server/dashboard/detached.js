@@ -5,7 +5,7 @@ const watchedRuns = new Set(); // a run that ends while the page is open stays l
 
 const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
 
-const RUN_STATES = { done: "alive", running: "opening", failed: "dead" }; // reuses the member state colours
+const RUN_STATES = { done: "alive", running: "opening", failed: "dead" }; // reuses the member state colors
 
 // A killed run still has the state "running". `standing` distinguishes the two, but older releases do not send it.
 const runStatusOf = (run) => run.standing ?? run.state;

@@ -1,7 +1,7 @@
 // Ecosystems panel: each role's node, statistics and restart button.
 "use strict";
 
-const ROLE_STATES = { up: "alive", starting: "suspect", stopping: "suspect", waiting: "suspect", resting: "dead" }; // reuses the member state colours
+const ROLE_STATES = { up: "alive", starting: "suspect", stopping: "suspect", waiting: "suspect", resting: "dead" }; // reuses the member state colors
 
 function drawEcosystems() {
   const roles = [];

@@ -1,4 +1,4 @@
-// The evaluations and optimisations that nodes are running for a waiting caller, with links to their stored runs.
+// The evaluations and optimizations that nodes are running for a waiting caller, with links to their stored runs.
 "use strict";
 
 // Returns the evaluations shown. A detached one is listed with the detached runs, and a stored one that has finished

@@ -2,7 +2,7 @@
 "use strict";
 
 const TEXTS_HEIGHT = 48; // height of the labels above or below a node
-const LABELLED = 24; // above this many nodes, only some are labelled
+const LABELED = 24; // above this many nodes, only some are labeled
 const FLOWING = 60; // above this many busy links, animation is off
 const DRAWN_LINKS = 400;
 
@@ -14,8 +14,8 @@ const graphSize = () => (narrow.matches ? { width: 400, height: 400 } : { width:
 
 function layoutNodes(members) {
   const place = new Map();
-  const { width, height } = graphSize(), centre = { x: width / 2, y: height / 2 };
-  if (members.length === 1) place.set(members[0].node_id, centre);
+  const { width, height } = graphSize(), center = { x: width / 2, y: height / 2 };
+  if (members.length === 1) place.set(members[0].node_id, center);
   else {
     // Use enough rings that nodes do not overlap; each inner ring is rotated by half a step.
     const rings = Math.ceil(members.length / 44);
@@ -26,7 +26,7 @@ function layoutNodes(members) {
       const scale = 1 - ring / (rings + 0.6);
       for (let i = 0; i < here && from + i < members.length; i++) {
         const angle = ((i + ring / 2) / here) * 2 * Math.PI - Math.PI / 2;
-        place.set(members[from + i].node_id, { x: centre.x + Math.cos(angle) * (width / 2 - (narrow.matches ? 46 : 76)) * scale, y: centre.y + Math.sin(angle) * (height / 2 - (state.models.length ? 72 : 58)) * scale });
+        place.set(members[from + i].node_id, { x: center.x + Math.cos(angle) * (width / 2 - (narrow.matches ? 46 : 76)) * scale, y: center.y + Math.sin(angle) * (height / 2 - (state.models.length ? 72 : 58)) * scale });
       }
       from += here;
     }
@@ -113,13 +113,13 @@ function drawMesh(raft) {
   if (!svg.firstChild) svg.append(make("g", { "aria-hidden": "true" }), make("g", { "aria-hidden": "true" }), make("g", { "aria-hidden": "true" }), make("g"));
   const [lines, flows, labels, nodes] = svg.children;
   set(svg, "viewBox", `0 0 ${graphSize().width} ${graphSize().height}`);
-  const members = state.members.filter((one) => one.state !== "left" || state.members.length < LABELLED);
+  const members = state.members.filter((one) => one.state !== "left" || state.members.length < LABELED);
   const place = layoutNodes(members);
   const working = new Set(members.filter(isResponsive).map((one) => one.node_id));
   const all = [...links(working), ...calls(working)];
   const near = (link) => (picked && (link.a === picked || link.b === picked) ? " near" : "");
   svg.classList.toggle("picked", Boolean(picked && place.has(picked)));
-  svg.classList.toggle("many", members.length > LABELLED);
+  svg.classList.toggle("many", members.length > LABELED);
 
   sync(lines, all, (link) => link.key, () => make("path", {}, make("title")), (element, link) => {
     const busy = link.messages >= 0.5;
@@ -136,7 +136,7 @@ function drawMesh(raft) {
     const pace = `${(2.6 / (1 + Math.log10(1 + link.messages))).toFixed(1)}s`;
     if (element.style.animationDuration !== pace) element.style.animationDuration = pace;
   });
-  // Label each neighbour with the round-trip time of its busiest channel; the table lists all channels.
+  // Label each neighbor with the round-trip time of its busiest channel; the table lists all channels.
   const trips = new Map();
   for (const link of picked ? all.filter((one) => near(one) && one.rtt > 0) : []) {
     const peer = link.a === picked ? link.b : link.a;
@@ -150,8 +150,8 @@ function drawMesh(raft) {
     setText(element, seconds(link.rtt));
   });
 
-  const widest = widths(place, members.length <= LABELLED), size = narrow.matches ? 14 : 13;
-  const radius = members.length > 60 ? 7 : members.length > LABELLED ? 10 : 15;
+  const widest = widths(place, members.length <= LABELED), size = narrow.matches ? 14 : 13;
+  const radius = members.length > 60 ? 7 : members.length > LABELED ? 10 : 15;
   const tabbed = members.some((one) => one.node_id === picked) ? picked : members[0]?.node_id;
   sync(nodes, members, (one) => one.node_id, createNode, (element, one) => {
     const at = place.get(one.node_id), leads = one.node_id === raft.leader;
@@ -177,7 +177,7 @@ function drawMesh(raft) {
     set(name, "y", above ? -radius - 25 : radius + 21);
     setText(name, fit(one.name, wide, size));
     set(sub, "y", above ? -radius - 11 : radius + 35);
-    setText(sub, one.state === "alive" ? (members.length <= LABELLED ? roleOf(one, raft) : "") : one.state);
+    setText(sub, one.state === "alive" ? (members.length <= LABELED ? roleOf(one, raft) : "") : one.state);
     set(models, "y", above ? -radius - 41 : radius + 49);
     setText(models, fit(offers, wide, 11));
   });

@@ -6,7 +6,7 @@ const LOG_TAIL = 512 << 10; // the page shows about this many bytes from the end
 const MAX_MATCHES_SHOWN = 1000;
 const MAX_FILES_SHOWN = 500;
 
-// Render terminal output as plain text: drop colour codes, and let a progress bar overwrite its line.
+// Render terminal output as plain text: drop color codes, and let a progress bar overwrite its line.
 function terminalText(output) {
   const lines = output.replace(/\x1b\[[0-?]*[ -/]*[@-~]/g, "").split("\n");
   return lines.map((line) => line.split("\r").findLast(Boolean) ?? "").join("\n");

@@ -1,7 +1,7 @@
 // Models panel: endpoint statistics and a form for test requests.
 "use strict";
 
-const STATES = { ok: "alive", busy: "suspect", failing: "dead" }; // endpoint state -> member state colour
+const STATES = { ok: "alive", busy: "suspect", failing: "dead" }; // endpoint state -> member state color
 
 function drawModels() {
   const names = [...new Set(state.models.map((one) => one.model))], some = names.length > 0;

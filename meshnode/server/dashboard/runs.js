@@ -109,7 +109,7 @@ function isScored(run) {
   return !["dspy", "job"].includes(run.kind) && run.metric !== NO_METRIC;
 }
 
-const isOptimisation = (run) => run.kind === "optimisation";
+const isOptimization = (run) => run.kind === "optimisation";
 
 async function showRun(id) {
   let run = await request(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
@@ -151,7 +151,7 @@ async function showRun(id) {
   };
 
   const refresh = async () => {
-    if (run.done !== drawn || isOptimisation(run)) {
+    if (run.done !== drawn || isOptimization(run)) {
       drawn = run.done;
       scores = await request(`/runs/${id}/scores`, { trial });
       $("spread").hidden = !scores.index.length || !isScored(run);
@@ -184,7 +184,7 @@ async function showRun(id) {
   };
 
   const update = async () => {
-    if (isOptimisation(run)) await showTrial(hasPicked ? trial : standingOf(run).best ?? 0);
+    if (isOptimization(run)) await showTrial(hasPicked ? trial : standingOf(run).best ?? 0);
     await refresh();
   };
 
@@ -201,8 +201,8 @@ async function showRun(id) {
   $("row-before").onclick = () => rows.open(rows.at - 1);
   $("row-after").onclick = () => rows.open(rows.at + 1);
 
-  $("course").hidden = !isOptimisation(run);
-  if (isOptimisation(run)) addEventListener("resize", () => drawTrials(run, pick, trial));
+  $("course").hidden = !isOptimization(run);
+  if (isOptimization(run)) addEventListener("resize", () => drawTrials(run, pick, trial));
   await update();
   void initCompareForm(run);
   if (!isInProgress(run)) return;
@@ -211,7 +211,7 @@ async function showRun(id) {
   listen((sections) => {
     for (const name of ["detached", "evaluations"]) state[name] = sections[name] ?? state[name];
     const live = progressOf(run), before = stage;
-    stage = live ? `${live.status ?? live.state} ${isOptimisation(run) && live.done}` : "";
+    stage = live ? `${live.status ?? live.state} ${isOptimization(run) && live.done}` : "";
     if (stage !== before) wake();
     draw();
   });
@@ -265,7 +265,7 @@ function drawHeading(run) {
 }
 
 function drawFigures(run) {
-  const displayed = isOptimisation(run) ? optimisationStatsOf(run)
+  const displayed = isOptimization(run) ? optimizationStatsOf(run)
     : [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"], ["examples", formatNumber(run.done)], ["failed", String(run.failed)]];
   if (isScored(run) && run.interval) displayed.push(["95 % interval", run.interval.map((bound) => bound.toFixed(2)).join(" to ")]);
   for (const [name, score] of Object.entries(run.summary.scores ?? {})) displayed.push([`score ${name}`, score.toFixed(2)]);

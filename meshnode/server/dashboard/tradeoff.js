@@ -30,7 +30,7 @@ function drawTradeoff(runs, urlOf) {
 function drawScoreAgainstCost(chart, shown, costTitle) {
   const scores = shown.flatMap((point) => point.interval ?? [point.score]), { width } = chart.getBoundingClientRect();
   const { x, y } = drawScoreAxes(chart, Math.max(...shown.map((point) => point.cost)), scores, costTitle, usd);
-  const labelled = [];
+  const labeled = [];
   for (const point of [...shown].sort((a, b) => b.score - a.score)) {
     const isBeaten = shown.some((other) => other.score >= point.score && other.cost <= point.cost && (other.score > point.score || other.cost < point.cost));
     const [from, to] = point.interval ?? [point.score, point.score], cx = x(point.cost), cy = y(point.score);
@@ -39,8 +39,8 @@ function drawScoreAgainstCost(chart, shown, costTitle) {
     dot.onclick = point.open;
     dot.onkeydown = (event) => event.key === "Enter" && dot.onclick();
     chart.append(make("line", { class: "whisker", x1: cx, x2: cx, y1: y(from), y2: y(to) }), dot);
-    if (labelled.some(([left, top]) => Math.abs(left - cx) < 150 && Math.abs(top - cy) < 14)) continue; // it would overlap
-    labelled.push([cx, cy]);
+    if (labeled.some(([left, top]) => Math.abs(left - cx) < 150 && Math.abs(top - cy) < 14)) continue; // it would overlap
+    labeled.push([cx, cy]);
     const side = cx > width / 2 ? -1 : 1;
     chart.append(make("text", { class: "mark", x: cx + 10 * side, y: cy + 4, "text-anchor": side > 0 ? "start" : "end" }, truncate(point.label, 32)));
   }

@@ -1,4 +1,4 @@
-// Optimisation view: the best score against dollars spent, the candidates, and each one's instructions and state.
+// Optimization view: the best score against dollars spent, the candidates, and each one's instructions and state.
 "use strict";
 
 const MAX_TRIAL_ROWS = 200;
@@ -21,8 +21,8 @@ function standingOf(run) {
   return best ? { best: best.number, score: best.score, base_score: done.find((one) => one.number === 0)?.score } : {};
 }
 
-// Return an optimisation's figures for `drawStats`, the held-out score first.
-function optimisationStatsOf(run) {
+// Return an optimization's figures for `drawStats`, the held-out score first.
+function optimizationStatsOf(run) {
   const { held_out: test } = run.summary, { score, base_score: base } = standingOf(run), candidates = candidatesOf(run);
   const range = (bounds) => bounds.map((bound) => bound.toFixed(2)).join(" to ");
   const counted = (status) => candidates.filter((one) => one.status === status).length;

@@ -29,7 +29,7 @@ from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_ru
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.jobs.reader import JobResult
-from meshnode.optimization.history import KIND as OPTIMISATION
+from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationResult
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
@@ -188,7 +188,7 @@ async def _last_lines(run: RunHandle) -> AsyncIterator[dict[str, Any]]:
         yield {"status": status}
         await asyncio.sleep(STATUS_EVERY_S)
     yield {"status": status}
-    if status.kind == OPTIMISATION and (best := await run.best()) is not None:
+    if status.kind == OPTIMIZATION and (best := await run.best()) is not None:
         yield {"best": best}
 
 

@@ -6,7 +6,7 @@
     a voter is down         is replaced once an equally steady node has caught up, but never just removed
     a node retires          is removed; another voter is demoted if the count would be even
 
-An even number of voters tolerates no more failures than the odd number below it, so it occurs only to honour
+An even number of voters tolerates no more failures than the odd number below it, so it occurs only to honor
 `--voter always`. A node of an older release has no rank: it neither displaces a voter nor is displaced.
 
 Invariant: the responsive voters are a majority of every new configuration. A configuration takes effect when it is

@@ -453,7 +453,7 @@ class WriteSubmitter(Generic[C, T]):
         if outcome == LOST:
             return True
         if outcome == UNACKNOWLEDGED:
-            write.entry = b""  # re-encode with the current acknowledgement
+            write.entry = b""  # re-encode with the current acknowledgment
             return True
         if outcome == EXPIRED:
             # The idle session was evicted.

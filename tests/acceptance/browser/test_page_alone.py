@@ -134,8 +134,8 @@ def test_evaluation_links_to_its_run_if_stored(
     expect(link).to_have_text(["here", "there"])
     assert [one.get_attribute("href") for one in link.all()] == ["/runs/here", "/runs/there?node=beta"]
     expect(page.locator("#evaluations li")).to_have_count(4)
-    colours = page.locator("#evaluations b a").evaluate_all("all => all.map(one => getComputedStyle(one).color)")
-    assert colours[0] == colours[1] != colours[2] == colours[3], "an entry without a run is styled as a link"
+    colors = page.locator("#evaluations b a").evaluate_all("all => all.map(one => getComputedStyle(one).color)")
+    assert colors[0] == colors[1] != colors[2] == colors[3], "an entry without a run is styled as a link"
     assert complaints == []
 
 

@@ -57,7 +57,7 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def address(folder, browser):  # noqa: F811
     url = f"sqlite:///{folder}/runs.db"
-    shutil.copy(HERE / "stored" / "07a5279" / "runs.db", folder)  # with an optimisation of that release
+    shutil.copy(HERE / "stored" / "07a5279" / "runs.db", folder)  # with an optimization of that release
     store = open_runs(url)
     store_run(store, "first", right=60, state={"instructions": "Answer."})
     store_run(store, "second", right=70, state={"instructions": "Answer with a number."})
@@ -135,8 +135,8 @@ def test_comparison_reports_a_significant_difference(address, page, complaints):
 
     page.goto(f"{address}/runs")
     compare = page.get_by_role("button", name="Compare two")
-    colour = "one => getComputedStyle(one).backgroundColor"
-    disabled = compare.evaluate(colour)
+    color = "one => getComputedStyle(one).backgroundColor"
+    disabled = compare.evaluate(color)
     for name, hint in (("old", "Tick two runs"), ("first", "Tick one more"), ("second", "")):
         expect(page.locator("#compare-how")).to_contain_text(hint)
         page.get_by_label(f"Compare {name}", exact=True).check()
@@ -148,7 +148,7 @@ def test_comparison_reports_a_significant_difference(address, page, complaints):
     expect(page.get_by_label("Compare old")).to_be_checked()
     page.get_by_label("Compare old").uncheck()
     expect(page.locator("#compare-how")).to_be_empty()
-    assert compare.evaluate(colour) != disabled
+    assert compare.evaluate(color) != disabled
     compare.click()
     expect(page.locator("#versus-said")).to_have_text("better")
     expect(page.locator("#versus-figures")).to_contain_text("+10.0")
@@ -193,8 +193,8 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):  # n
         assert box["x"] >= 0
         assert box["x"] + box["width"] <= 390
     assert page.evaluate("document.documentElement.scrollWidth") == 390
-    optimisation = page.locator("#run-rows tr", has_text="optimisation").get_by_role("link").get_attribute("href")
-    for path, chart in (("/runs/first/beside/second", "#versus-chart"), (optimisation, "#course-chart")):
+    optimization = page.locator("#run-rows tr", has_text="optimisation").get_by_role("link").get_attribute("href")
+    for path, chart in (("/runs/first/beside/second", "#versus-chart"), (optimization, "#course-chart")):
         page.goto(f"{address}{path}")
         texts = page.locator(f"{chart} text")
         expect(texts.nth(2)).to_be_visible()  # all labels are drawn together
@@ -232,7 +232,7 @@ def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints
     assert [one for one in complaints if "404" not in one and "400" not in one] == []
 
 
-def test_an_optimisation_shows_its_trials_and_each_ones_state(address, page, complaints):  # noqa: F811
+def test_an_optimization_shows_its_trials_and_each_ones_state(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -258,7 +258,7 @@ class HeldDictionary(Dictionary):
         return super().answer(body)
 
 
-def test_an_optimisation_is_shown_while_it_runs(address, folder, page, complaints):  # noqa: F811
+def test_an_optimization_is_shown_while_it_runs(address, folder, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     model, run_ids = HeldDictionary("Be slow", "unseen"), []

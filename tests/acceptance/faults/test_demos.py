@@ -41,7 +41,7 @@ class SelectCommand:
         self.proof = lab.folder / f"{host}-{number}.proof"
         data = lab.folder / "data.jsonl"
         data.write_text("".join(json.dumps(example) + "\n" for example in examples(16)))
-        arguments = ("demos", "select", "colour", str(data), "-k", "2", "--json", "--deadline", str(deadline_s))
+        arguments = ("demos", "select", "color", str(data), "-k", "2", "--json", "--deadline", str(deadline_s))
         self._process = lab.open(host, *arguments, "--out", str(self.proof), output=self._stdout, errors=self._stderr)
 
     def stderr(self) -> str:

@@ -98,7 +98,7 @@ def test_unacknowledged_results_are_bounded() -> None:
     assert counter.sessions.apply(5, run(1, 3, acknowledged=2)) == Applied(b"3")
 
 
-def test_a_huge_acknowledgement_costs_nothing() -> None:
+def test_a_huge_acknowledgment_costs_nothing() -> None:
     counter = Counter()
     counter.sessions.apply(1, encode(Open()))
     counter.sessions.apply(2, run(1, 1))

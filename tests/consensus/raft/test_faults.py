@@ -61,7 +61,7 @@ def test_fault_3_commit_index_never_falls_when_a_leader_knows_less() -> None:
     assert a.core.commit_index == 3
 
 
-def test_fault_3_match_index_never_falls_on_a_late_acknowledgement() -> None:
+def test_fault_3_match_index_never_falls_on_a_late_acknowledgment() -> None:
     """PySyncObj #167."""
     cluster = Cluster("abcde")
     a = cluster.elect("a")

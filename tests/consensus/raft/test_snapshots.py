@@ -152,7 +152,7 @@ def test_node_does_not_campaign_while_installing_a_snapshot() -> None:
     assert c.core.term == 2
 
 
-def test_an_acknowledgement_past_the_end_of_the_log_is_a_violation() -> None:
+def test_an_acknowledgment_past_the_end_of_the_log_is_a_violation() -> None:
     cluster = Cluster("abc", settings=SETTINGS)
     a = cluster.elect("a")
     with pytest.raises(ProtocolViolation):

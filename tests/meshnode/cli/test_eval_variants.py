@@ -1,4 +1,4 @@
-"""Which state a run measures: repeated --state, the promoted state, and an optimisation's best trial."""
+"""Which state a run measures: repeated --state, the promoted state, and an optimization's best trial."""
 
 import json
 
@@ -89,7 +89,7 @@ async def test_a_resumed_evaluation_ignores_later_promotions(node):
     assert [(await node.evaluate("qa", EXAMPLES, run=one.run)).score for one in (unpromoted, promoted)] == [0, 75]
 
 
-async def test_an_optimisation_is_compared_by_its_best_trial(node, capsys):
+async def test_an_optimization_is_compared_by_its_best_trial(node, capsys):
     base = await node.evaluate("qa", EXAMPLES)
     found = await node.optimize("qa", EXAMPLES, instructions=["yes"], max_demos=0, budget=2)
     assert (found.base_score, found.score, found.best) == (0, 75, 1)

@@ -47,7 +47,7 @@ def write(path: Path, **more: Any) -> Path:
     return path
 
 
-async def test_it_optimises_in_this_process_and_the_run_can_be_shown(meshnode: CommandLine, data: Path) -> None:
+async def test_it_optimizes_in_this_process_and_the_run_can_be_shown(meshnode: CommandLine, data: Path) -> None:
     store = f"file://{meshnode.directory}/runs"
     options = ("--metric", "exact", "--strategy", "beam", "--option", "width=2", "--option", "branches=3")
     outcome = await meshnode.run(

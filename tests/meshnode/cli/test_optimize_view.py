@@ -1,4 +1,4 @@
-"""The terminal view of a running optimisation."""
+"""The terminal view of a running optimization."""
 
 import io
 

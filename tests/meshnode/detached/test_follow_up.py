@@ -125,7 +125,7 @@ def test_a_bad_webhook_url_is_rejected(url: Any) -> None:
         notifications.webhook_part(url)
 
 
-async def test_a_waiting_optimisation_says_why_and_yields_its_best_state(
+async def test_a_waiting_optimization_says_why_and_yields_its_best_state(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(follow_up, "LONG_WAIT_S", 1.0)

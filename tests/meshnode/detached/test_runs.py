@@ -157,7 +157,7 @@ async def test_pause_resume_retry_and_cancel(lab: Lab, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
-async def test_an_optimisation_survives_its_owner(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_optimization_survives_its_owner(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership, "TAKEOVER_S", 60.0)  # a stall must not move the run before its owner stops
     owner = await lab.start("a", "b", "c", gossip_profile="lan", worker_threads=SLOTS)
     options = {"budget": 3, "train": EXAMPLES[:4], "instructions": ["x", "y"], "variables": {"k": Range(1, 9)}}
@@ -174,7 +174,7 @@ async def test_an_optimisation_survives_its_owner(lab: Lab, monkeypatch: pytest.
     assert result.held_out == attached.held_out is not None
 
 
-async def test_an_optimisation_does_not_race_while_an_earlier_release_could_take_it_over(lab: Lab) -> None:
+async def test_an_optimization_does_not_race_while_an_earlier_release_could_take_it_over(lab: Lab) -> None:
     lab.gate.set()
     node = await lab.start("a")
     with pytest.MonkeyPatch.context() as patch:

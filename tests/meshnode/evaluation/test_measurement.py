@@ -102,7 +102,7 @@ async def test_pinned_variables_last_through_a_change_and_a_resume(node, detache
 
 
 @pytest.mark.parametrize("how", ["following", "pinned", "detached"])
-async def test_an_optimisation_pins_its_variables_or_is_mixed(node, how):
+async def test_an_optimization_pins_its_variables_or_is_mixed(node, how):
     options = {"instructions": ["!", "?"], "max_demos": 0, "budget": 3, "parallel": 1, "name": "search"}
 
     async def run():

@@ -55,7 +55,7 @@ def test_a_command_is_relative_to_the_shipped_folder(given, command, folder):
         (["tune.py"], {"budget_usd": 0}, "above 0"),
         (["tune.py"], {"timeout_s": float("nan")}, "above 0"),
         (["tune.py"], {"restart": "sometimes"}, "restart"),
-        (["tune.py"], {"colour": "red"}, "colour"),
+        (["tune.py"], {"color": "red"}, "color"),
         (["tune.py"], {"stdin": f"sk-proj-{'A1b2' * 10}\n"}, "placeholder"),
     ],
 )

@@ -140,7 +140,7 @@ def test_slot_is_released_however_the_response_ends() -> None:
     run(main())
 
 
-def test_throttle_honours_retry_after_and_reduces_concurrency() -> None:
+def test_throttle_honors_retry_after_and_reduces_concurrency() -> None:
     """An evaluation that keeps hammering a rate-limited endpoint ends with failed rows."""
 
     async def main() -> None:

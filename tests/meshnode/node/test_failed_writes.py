@@ -104,7 +104,7 @@ async def test_spend_decisions_and_peers_survive_a_full_disk(disk, nodes, monkey
     assert list(DecisionLog(disk)) == [decision]
 
 
-async def test_an_optimisation_is_written_by_the_last_retry_at_shutdown(obstacle, nodes, monkeypatch):
+async def test_an_optimization_is_written_by_the_last_retry_at_shutdown(obstacle, nodes, monkeypatch):
     monkeypatch.setattr(failed_writes, "RETRY_S", 3600)
     node = await nodes.start("one", app=app, workers=1)
     await node.variables.register("n", int, 0)

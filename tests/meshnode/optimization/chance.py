@@ -52,7 +52,7 @@ class Chance:
         return await optimize(mesh, "qa", examples, distributed=True, **options)
 
     def simulate(self, skills: Any, size: int, **options: Any) -> OptimizationResult:
-        """Optimise in virtual time."""
+        """Optimize in virtual time."""
         results = []
 
         async def work() -> None:

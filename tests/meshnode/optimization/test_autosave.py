@@ -1,4 +1,4 @@
-"""Autosave stores optimisations without ever failing them."""
+"""Autosave stores optimizations without ever failing them."""
 
 import pytest
 

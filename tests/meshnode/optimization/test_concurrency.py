@@ -1,4 +1,4 @@
-"""Concurrent work of an optimisation runs to its end, whatever fails."""
+"""Concurrent work of an optimization runs to its end, whatever fails."""
 
 import asyncio
 from functools import partial

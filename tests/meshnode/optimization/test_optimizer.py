@@ -186,13 +186,13 @@ async def test_interrupted_run_resumes_without_repeating_work(
     [run] = store.list_runs()
     assert (run.kind, run.state) == ("optimisation", "stopped")
     assert named == [run.run_id]
-    journalled = len(store.load_finished(run.run_id, limit=10_000))
+    journaled = len(store.load_finished(run.run_id, limit=10_000))
     resumed_program = Program()
     resumed = await improve(resumed_program, **options, runs=store, run=run.run_id)
     assert resumed.trials == uninterrupted.trials
     assert resumed.evaluated == sum(resumed_program.runs.values())
     finished_before = program.runs.keys()
-    assert sum(resumed_program.runs[key] for key in finished_before) <= 140 - journalled, (
+    assert sum(resumed_program.runs[key] for key in finished_before) <= 140 - journaled, (
         "only work in flight is repeated"
     )
 

@@ -22,7 +22,7 @@ def progress(done: int, **overrides: Any) -> Progress:
     return Progress(done=done, **{**defaults, **overrides})
 
 
-def optimising(done: int) -> OptimizationProgress:
+def optimizing(done: int) -> OptimizationProgress:
     return OptimizationProgress(done=done, budget=20, best=3, score=80, base_score=50.5, evaluated=120, seconds=9)
 
 
@@ -36,7 +36,7 @@ def test_progress_line_includes_all_fields() -> None:
     assert describe(progress(10, total=None, failed=0, seconds_left=None, nodes={})) == "10  score 61.25  8.0/s"
     many = {f"n{number}": 9 - number for number in range(9)}
     assert describe(progress(10, nodes=many)).endswith("n0 9, n1 8, n2 7, n3 6, n4 5, n5 4 and 3 more")
-    assert describe(optimising(4)) == "4/20  score 80.00  trial 3  base 50.50  120 runs  9 s"
+    assert describe(optimizing(4)) == "4/20  score 80.00  trial 3  base 50.50  120 runs  9 s"
 
 
 def test_terminal_line_is_overwritten_until_the_end() -> None:
@@ -53,7 +53,7 @@ def test_a_file_gets_the_last_line_only() -> None:
     file = io.StringIO()
     show = meshnode.show_progress(to=file)
     for done in (1, 2, 20):
-        show(optimising(done))
+        show(optimizing(done))
     assert file.getvalue() == "20/20  score 80.00  trial 3  base 50.50  120 runs  9 s\n"
 
 

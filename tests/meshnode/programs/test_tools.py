@@ -67,7 +67,7 @@ def test_arguments_are_converted_to_the_signature() -> None:
         ({"query": "x", "kind": "line"}, r"^tool 'search': kind: Invalid enum value 'line'$"),
         ({"query": "x", "near": {"city": "Rome", "rooms": "1"}}, r"near\.rooms: Expected `int`, got `str`$"),
         ({"query": "x", "tags": ["a", 1]}, r"tags\[1\]: Expected `str`, got `int`$"),
-        ({"query": "x", "colour": 1}, r"^tool 'search': Object contains unknown field `colour`$"),
+        ({"query": "x", "color": 1}, r"^tool 'search': Object contains unknown field `color`$"),
         ([], r"^tool 'search': arguments must be a mapping by name, not a list$"),
     ],
 )

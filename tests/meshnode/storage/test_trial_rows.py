@@ -1,4 +1,4 @@
-"""Every reader of an optimisation's rows shows the trial that its score describes."""
+"""Every reader of an optimization's rows shows the trial that its score describes."""
 
 import csv
 
@@ -15,7 +15,7 @@ from meshnode.server.run_queries import execute_query
 
 @pytest.fixture
 def search(tmp_path, monkeypatch):
-    """A stored optimisation with three trials of two rows, of which trial 1 is the best."""
+    """A stored optimization with three trials of two rows, of which trial 1 is the best."""
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/runs")
     with OpenRun(None, PreparedRun("optimisation", "qa"), run_id="search") as run:
         for trial, score in enumerate((0.0, 1.0, 0.5)):

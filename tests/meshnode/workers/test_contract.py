@@ -1,4 +1,4 @@
-"""Behaviour common to process and thread pools."""
+"""Behavior common to process and thread pools."""
 
 from __future__ import annotations
 

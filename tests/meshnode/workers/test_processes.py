@@ -1,4 +1,4 @@
-"""Behaviour specific to worker processes: kills, hangs, memory limits, output, forks and replacement."""
+"""Behavior specific to worker processes: kills, hangs, memory limits, output, forks and replacement."""
 
 from __future__ import annotations
 

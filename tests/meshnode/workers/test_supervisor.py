@@ -246,7 +246,7 @@ async def test_stuck_worker_serves_until_its_replacement_is_ready(
     monkeypatch.setattr(supervisor, "STUCK_S", 0.0)
     worker = stage.living["worker-1"]
     job = await late(pool, worker)
-    neighbour = asyncio.ensure_future(pool.run(task("echo")))
+    neighbor = asyncio.ensure_future(pool.run(task("echo")))
     await until(lambda: len(worker.jobs) == 2)
     stage.loads = False
     worker.say(Stuck(job))
@@ -261,7 +261,7 @@ async def test_stuck_worker_serves_until_its_replacement_is_ready(
     for number in worker.jobs[1:]:
         worker.say(Done(number, TaskReply(worker="worker-1")))
     successor.say(Done(successor.jobs[0], TaskReply(worker="worker-2")))
-    assert [(await run).worker for run in (neighbour, further, newest)] == ["worker-1", "worker-1", "worker-2"]
+    assert [(await run).worker for run in (neighbor, further, newest)] == ["worker-1", "worker-1", "worker-2"]
     await until(lambda: list(stage.living) == ["worker-2"])
     assert pool.statistics()["retried"] == 0
 
@@ -272,7 +272,7 @@ async def test_a_stuck_run_that_ends_after_all_keeps_its_worker(
     monkeypatch.setattr(supervisor, "STUCK_S", 0.0)
     worker = stage.living["worker-1"]
     job = await late(pool, worker)
-    neighbour = asyncio.ensure_future(pool.run(task("echo")))
+    neighbor = asyncio.ensure_future(pool.run(task("echo")))
     await until(lambda: len(worker.jobs) == 2)
     stage.loads = False
     worker.say(Stuck(job))
@@ -280,7 +280,7 @@ async def test_a_stuck_run_that_ends_after_all_keeps_its_worker(
     worker.say(Done(job, TaskReply()))
     await until(lambda: list(stage.living) == ["worker-1"])
     worker.say(Done(worker.jobs[1], TaskReply(worker="worker-1")))
-    assert (await neighbour).worker == "worker-1"
+    assert (await neighbor).worker == "worker-1"
     stage.loads = True
     worker.end("killed by SIGKILL")
     await until(lambda: list(stage.living) == ["worker-3"])
@@ -294,12 +294,12 @@ async def test_stuck_worker_exits_first_when_memory_is_low(
     worker = stage.living["worker-1"]
     monkeypatch.setattr(worker, "read_stats", lambda: WorkerProcessStats("S", 0, 2 << 20))
     job = await late(pool, worker)
-    neighbour = asyncio.ensure_future(pool.run(task("echo")))
+    neighbor = asyncio.ensure_future(pool.run(task("echo")))
     await until(lambda: len(worker.jobs) == 2)
     worker.say(Stuck(job))
     pool._supervisor.check_health(pool._loop.time())
     await asyncio.sleep(0)
     assert list(stage.living) == ["worker-1"]
     worker.say(Done(worker.jobs[1], TaskReply()))
-    await neighbour
+    await neighbor
     await until(lambda: list(stage.living) == ["worker-2"])

@@ -1,6 +1,6 @@
 """Simulates one BFT round in virtual time, with honest validators running the production core.
 
-The seed determines the validator count, Byzantine behaviour, network faults and crash points. After `good_from` the
+The seed determines the validator count, Byzantine behavior, network faults and crash points. After `good_from` the
 network is stable and the round must terminate.
 
 Values here are plain strings; `selection_world` votes on demos and scores.

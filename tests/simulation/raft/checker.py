@@ -1,4 +1,4 @@
-"""Is a history of concurrent operations linearizable? (Wing & Gong 1993, with the memoisation of Lowe 2017.)
+"""Is a history of concurrent operations linearizable? (Wing & Gong 1993, with the memoization of Lowe 2017.)
 
 An operation takes effect at one instant between its call and its return. The search picks, again and again, one of
 the operations that no other returned before, and undoes the choice when it leads nowhere; a pair of (operations

@@ -38,7 +38,7 @@ class Client:
         self.is_stopped = False
         self.outstanding: dict[int, tuple[str, Operation]] = {}
         self.packed: tuple[list[int], bytes] | None = None  # the current batch, if any
-        self.steps = False  # send sequentially, with up-to-date acknowledgements
+        self.steps = False  # send sequentially, with up-to-date acknowledgments
         world.clock.call_later(self.rng.uniform(0, 0.1), self._next)
 
     def _next(self) -> None:

@@ -25,7 +25,7 @@ SEGMENT_BYTES = 52  # IPv4 and TCP with timestamps
 MSS_BYTES = 1448
 FRAME_BYTES = 35  # ZMTP and CURVE
 LINK_BYTES = 13 * SEGMENT_BYTES + 550  # one end's half of the TCP, ZMTP and CURVE handshakes and of the close
-HEARTBEAT_BYTES = 3 * SEGMENT_BYTES + 2 * (FRAME_BYTES + 6)  # one end's ping, pong and acknowledgement
+HEARTBEAT_BYTES = 3 * SEGMENT_BYTES + 2 * (FRAME_BYTES + 6)  # one end's ping, pong and acknowledgment
 
 
 class LoopClock:
@@ -98,7 +98,7 @@ class GossipSocket:
 
 
 class MeteredWire(memory.MemoryWire):
-    """A wire with a realistic address. Each packet is counted as its own segments, and one acknowledgement."""
+    """A wire with a realistic address. Each packet is counted as its own segments, and one acknowledgment."""
 
     def __init__(self, network: memory.Network, node_id: str, channel: Any, address: str, meter: Meter) -> None:
         super().__init__(network, node_id, channel, 0)

@@ -51,7 +51,7 @@ def test_a_joiner_avoids_the_port_of_its_tunnel() -> None:
     [
         (up, "--provider anthropic", "ANTHROPIC_API_KEY is not set"),
         (up, "--seed 127.0.0.1:1", "get it with `meshnode join TOKEN`"),
-        (up, "--unset colour", "no such flag"),
+        (up, "--unset color", "no such flag"),
         (up, "--service --foreground", "cannot be combined"),
         (join, "", "Missing argument 'TOKEN'"),
         (join, "server:7700", "not an invitation token"),

@@ -485,7 +485,7 @@ def test_core_is_deterministic_given_ticks_and_seed() -> None:
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_skipping_idle_ticks_preserves_behaviour(answers: bool) -> None:
+def test_skipping_idle_ticks_preserves_behavior(answers: bool) -> None:
     def simulate(*, resting: bool) -> tuple[list[tuple[int, Effect]], int]:
         swim, now, wakes = swim_with(*(make_record(f"n{i}") for i in range(20))), 0, 0
         done: list[tuple[int, Effect]] = []

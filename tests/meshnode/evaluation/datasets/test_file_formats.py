@@ -64,7 +64,7 @@ def put(folder: Path, name: str, content: str | bytes, encoding: str = "utf-8") 
         "in_an_object.json": json.dumps({"version": "1.0", "data": ROWS}),
         "in_a_pretty_object.json": json.dumps({"version": "1.0", "data": ROWS}, indent=2),
         "only_list.json": json.dumps({"my questions": ROWS}),
-        "labelled_list.json": json.dumps({"about": "x", "my questions": ROWS}),
+        "labeled_list.json": json.dumps({"about": "x", "my questions": ROWS}),
         "packed.jsonl.gz": gzip.compress(LINES.encode()),
         "packed.csv.bz2": bz2.compress(table().encode()),
         "packed.jsonl.xz": lzma.compress(LINES.encode()),

@@ -235,7 +235,7 @@ def test_example_waits_for_the_one_node_that_can_do_it() -> None:
     assert Count(send.call, 1, "good") in plan.answered(send.call, 0.1)
 
 
-def test_overload_is_not_counted_as_an_attempt_and_retry_after_is_honoured() -> None:
+def test_overload_is_not_counted_as_an_attempt_and_retry_after_is_honored() -> None:
     plan = plan_of(("a", 1), max_attempts=1)
     call = sends(plan.add(0))[0].call
     for _ in range(20):
@@ -389,13 +389,13 @@ def test_two_choices_prefer_the_faster_and_the_less_loaded() -> None:
         capacity.observe(latency_s)
         return capacity
 
-    def favourite(*nodes: NodeCapacity) -> str:
+    def favorite(*nodes: NodeCapacity) -> str:
         drawn = Counter(chosen.name for _ in range(300) if (chosen := choose(nodes, rng)))
         return drawn.most_common(1)[0][0]
 
-    assert favourite(node("slow", 0, 1.0), node("fast", 0, 0.1)) == "fast"
-    assert favourite(node("full", 7, 0.1), node("free", 4, 0.1)) == "free"
-    assert favourite(node("busy for others", 0, 0.1, busy=12), node("free", 0, 0.1)) == "free"
+    assert favorite(node("slow", 0, 1.0), node("fast", 0, 0.1)) == "fast"
+    assert favorite(node("full", 7, 0.1), node("free", 4, 0.1)) == "free"
+    assert favorite(node("busy for others", 0, 0.1, busy=12), node("free", 0, 0.1)) == "free"
     spread = Counter(
         chosen.name for _ in range(900) if (chosen := choose([node(str(n), 0, 0.1) for n in range(3)], rng))
     )

@@ -1,4 +1,4 @@
-"""A program driven by its input, so that tests can generate arbitrary sequences of behaviours."""
+"""A program driven by its input, so that tests can generate arbitrary sequences of behaviors."""
 
 from __future__ import annotations
 

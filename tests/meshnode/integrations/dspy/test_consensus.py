@@ -128,8 +128,8 @@ def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -
     program = app.programs["two_steps"]()
     served = adapt(program, app)
     assert isinstance(served, ServedProgram)
-    labelled = [example.toDict() for example in TRAIN[6:]]
-    state = {BOOTSTRAP: {"metric": "said_something", "threshold": None, "labelled": labelled}}
+    labeled = [example.toDict() for example in TRAIN[6:]]
+    state = {BOOTSTRAP: {"metric": "said_something", "threshold": None, "labelled": labeled}}
     bootstrapping = served.with_state(json.dumps(state).encode())
     serial: Any = dspy.BootstrapFewShot(metric=said_something, max_bootstrapped_demos=3, max_labeled_demos=0)
     with dspy.context(lm=a_model(model)):
@@ -140,7 +140,7 @@ def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -
     for output, demo in zip(outputs, demos, strict=True):  # each predictor is called once, so the demos are the steps
         assert {step["predictor"]: {**step["inputs"], **step["outputs"]} for step in output[TRACED]} == demo
     assert {name: [{"augmented": True, **demo[name]} for demo in demos] for name in demos[0]} == expected
-    rejected = {BOOTSTRAP: {"metric": "same", "threshold": None, "labelled": labelled}}
+    rejected = {BOOTSTRAP: {"metric": "same", "threshold": None, "labelled": labeled}}
     mismatch = served.with_state(json.dumps(rejected).encode())({"question": "?", "answer": "nothing like it"})
     assert mismatch == {BOOTSTRAPPED: None}
 

@@ -42,7 +42,7 @@ call = st.tuples(
 
 
 def done_by(program: Any, calls: list[Any], log: Path, model: Model) -> Any:
-    """The externally observable behaviour of a program's calls."""
+    """The externally observable behavior of a program's calls."""
     log.write_text("")
     before = Counter(model.asked)
     outcomes = []

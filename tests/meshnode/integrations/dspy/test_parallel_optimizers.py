@@ -185,7 +185,7 @@ def test_a_killed_optimizer_resumes_where_it_was(
     mesh: meshnode.BlockingMesh, nodes: Cluster, model: Model, tmp_path: Path
 ) -> None:
     store = f"sqlite:///{tmp_path / 'runs.db'}"
-    command = [sys.executable, "-m", "tests.meshnode.integrations.dspy.optimise", nodes.nodes[0].seed, store]
+    command = [sys.executable, "-m", "tests.meshnode.integrations.dspy.optimize", nodes.nodes[0].seed, store]
     before = model.total
     model.latency_s = 0.05
     clients = subprocess.Popen(

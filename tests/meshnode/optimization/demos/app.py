@@ -13,24 +13,24 @@ import meshnode
 app = meshnode.App()
 DELAY_S = float(os.environ.get("DEMOS_DELAY_S", "0"))  # of each run
 HOLD = os.environ.get("DEMOS_HOLD")  # runs with demos wait while this file exists
-COLOURS = {"apple": "red", "leaf": "green", "sky": "blue", "sun": "yellow"}
+COLORS = {"apple": "red", "leaf": "green", "sky": "blue", "sun": "yellow"}
 
 
 def examples(count: int) -> list[dict[str, Any]]:
-    """Things and their colours; a few are wrong, and a demo of one teaches something wrong."""
-    things = list(COLOURS)
+    """Things and their colors; a few are wrong, and a demo of one teaches something wrong."""
+    things = list(COLORS)
     return [
         {
             "text": f"thing {number} is a {things[number % 4]}",
-            "answer": "pink" if number % 7 == 3 else COLOURS[things[number % 4]],
+            "answer": "pink" if number % 7 == 3 else COLORS[things[number % 4]],
         }
         for number in range(count)
     ]
 
 
-@app.program("colour")
-def colour() -> Callable[..., dict[str, Any]]:
-    """Answers with the colour of the demo that names the same thing."""
+@app.program("color")
+def color() -> Callable[..., dict[str, Any]]:
+    """Answers with the color of the demo that names the same thing."""
 
     def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
         time.sleep(DELAY_S)

@@ -51,7 +51,7 @@ class Liar(Validator):
 
 
 def _programs_are_known(node: meshnode.Node, count: int) -> bool:
-    return sum("colour" in one.programs and one.slots > 0 for one in node.members()) == count
+    return sum("color" in one.programs and one.slots > 0 for one in node.members()) == count
 
 
 def _decided(node: meshnode.Node, round_id: str) -> RoundState | None:
@@ -78,7 +78,7 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
     stop = others[2].mesh.subscribe(RoundProgress, lambda peer, progress: seen.append((peer, progress)))
     updates: list[RoundProgress] = []
     chosen = await asyncio.wait_for(
-        one.demos.select("colour", examples(24), k=3, deadline_s=DEADLINE_S, on_progress=updates.append),
+        one.demos.select("color", examples(24), k=3, deadline_s=DEADLINE_S, on_progress=updates.append),
         DEADLINE_S + 30,
     )
     assert (chosen.decided, chosen.reason, chosen.fault_tolerance) == ("mesh", "", "byzantine-tolerant")
@@ -105,7 +105,7 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
     # With two of four silent there is no majority, so the initiator selects locally.
     for node in others[1:]:
         await nodes.crash(node.name)
-    alone = await asyncio.wait_for(one.demos.select("colour", examples(12), k=2, deadline_s=8), 40)
+    alone = await asyncio.wait_for(one.demos.select("color", examples(12), k=2, deadline_s=8), 40)
     assert alone.decided == "local"
     assert alone.reason
     assert alone.proof is None
@@ -174,24 +174,22 @@ async def test_demos_are_chosen_over_http(nodes: Nodes) -> None:
         finally:
             connection.close()
 
-    status, found = await asyncio.to_thread(
-        post, {"program": "colour", "train": examples(12), "k": 2, "deadline_s": 10}
-    )
+    status, found = await asyncio.to_thread(post, {"program": "color", "train": examples(12), "k": 2, "deadline_s": 10})
     assert (status, found["decided"], len(found["demos"])) == (200, "local", 2)
-    status, _ = await asyncio.to_thread(post, {"program": "colour"})
+    status, _ = await asyncio.to_thread(post, {"program": "color"})
     assert status == 400
 
 
 async def test_a_single_node_selects_locally(nodes: Nodes) -> None:
     (one,) = await start(nodes, 1)
-    chosen = await one.demos.select("colour", examples(12), k=2, deadline_s=10)
+    chosen = await one.demos.select("color", examples(12), k=2, deadline_s=10)
     assert chosen.decided == "local"
     assert chosen.reason == "a round needs 2 nodes with the program, and 1 answered"
     assert len(chosen.demos) == 2
     with pytest.raises(meshnode.InvalidInput, match="empty"):
-        await one.demos.select("colour", [], k=2)
+        await one.demos.select("color", [], k=2)
     with pytest.raises(meshnode.InvalidInput, match="k must be"):
-        await one.demos.select("colour", examples(3), k=0)
+        await one.demos.select("color", examples(3), k=0)
 
 
 def test_signed_messages_are_recovered_and_a_torn_line_is_dropped(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nod
 
     for node in (one, two, three):
         node.demos.make = Waiting
-    selection = asyncio.create_task(one.demos.select("colour", examples(12), k=3, deadline_s=DEADLINE_S))
+    selection = asyncio.create_task(one.demos.select("color", examples(12), k=3, deadline_s=DEADLINE_S))
     try:
         await until(lambda: any(state.commitments for state in one.mesh.state.machine.rounds), "its scores")
         await nodes.crash(dying.name)
@@ -97,7 +97,7 @@ async def test_validator_killed_between_signing_and_sending_reuses_its_vote(node
     one, _, silent, dying = await start(nodes, 4, tmp_path, gossip_profile=PROFILE)
     silent.demos.make, dying.demos.make = Mute, Dying
     selection = asyncio.get_running_loop().create_task(
-        one.demos.select("colour", examples(12), k=2, deadline_s=DEADLINE_S)
+        one.demos.select("color", examples(12), k=2, deadline_s=DEADLINE_S)
     )
     try:
         async with asyncio.timeout(60):
@@ -122,7 +122,7 @@ async def test_validator_killed_between_signing_and_sending_reuses_its_vote(node
 
 
 def a_task(number: int, deadline_s: float = 60.0) -> RoundSpec:
-    return RoundSpec(f"{number:032}", "colour", "exact", pack([{"text": "x"}]), deadline_s)
+    return RoundSpec(f"{number:032}", "color", "exact", pack([{"text": "x"}]), deadline_s)
 
 
 def test_interrupted_round_resumes_with_its_remaining_time(tmp_path: Path) -> None:

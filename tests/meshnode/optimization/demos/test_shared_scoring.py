@@ -18,7 +18,7 @@ from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.demos.set_search import Run
 from meshnode.optimization.demos.shared_scoring import ScoreRuns, accepted, missing_reports
-from tests.meshnode.optimization.demos.app import colour, examples
+from tests.meshnode.optimization.demos.app import color, examples
 from tests.meshnode.optimization.demos.in_process import form, keys_of
 from tests.simulation.replication.loop import VirtualLoop, run
 
@@ -39,11 +39,11 @@ def _same_round(monkeypatch):
 
 
 class World:
-    """Nodes that run the colour program. scoring_runs: how often each was made. on_run: called before each."""
+    """Nodes that run the color program. scoring_runs: how often each was made. on_run: called before each."""
 
     def __init__(self, nodes, run_s=0.01):
         keys = keys_of(0, nodes)
-        self.meshes = list(form(keys, "colour", self.work).values())
+        self.meshes = list(form(keys, "color", self.work).values())
         self.services = [
             Demos(mesh, sign=key.sign, public_key=key.public_key().public_bytes_raw(), mesh_id=lambda: "mesh")
             for mesh, key in zip(self.meshes, keys.values(), strict=True)
@@ -61,7 +61,7 @@ class World:
         example, state = unpack(task.example), msgspec.json.decode(task.state or b"{}")
         if self.phase and "demos" in state:
             self.scoring_runs[task.example, task.state] += 1
-        prediction = colour()(example, state=state)
+        prediction = color()(example, state=state)
         return TaskReply(pack(prediction), float(prediction["answer"] == example["answer"]), seconds=self.run_s)
 
     def select(self, **options):
@@ -72,7 +72,7 @@ class World:
 
         async def select():
             found.append(
-                await self.services[0].select("colour", TRAIN, k=3, weights=Weights(), on_progress=report, **options)
+                await self.services[0].select("color", TRAIN, k=3, weights=Weights(), on_progress=report, **options)
             )
             self.seconds = loop.time() - started
 

@@ -26,7 +26,7 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
     (tmp_path / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in examples(24)))
     command, out = CommandLine(tmp_path), tmp_path / "out.json"
     with registered(one.ready, one.token):
-        line = "demos select colour train.jsonl -k 4 --out out.json --json"
+        line = "demos select color train.jsonl -k 4 --out out.json --json"
         done = await command.run(*line.split())
     assert (done.json["decided"], done.json["fault_tolerance"]) == ("mesh", "crash-tolerant")
     runs = sum(node.health()["workers"]["done"] for node in (one, two))
@@ -41,7 +41,7 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
     demo = written["demos"][0]
     only_proof = {name: value for name, value in written.items() if name != "demos"}
     for state in (out, only_proof, done.json):
-        assert (await one.programs.call("colour", demo, state=state)).prediction == {"answer": demo["answer"]}
+        assert (await one.programs.call("color", demo, state=state)).prediction == {"answer": demo["answer"]}
     out.write_bytes(msgspec.json.encode({**written, "demos": []}))
     assert "differ from those" in (await command.run("demos", "verify", "out.json")).error
 
@@ -58,7 +58,7 @@ async def test_three_nodes_decide_although_one_crashes(nodes: Nodes):
             await asyncio.Event().wait()
 
     three.demos.make = Stalled
-    selecting = asyncio.create_task(one.demos.select("colour", examples(12), k=2, deadline_s=DEADLINE_S))
+    selecting = asyncio.create_task(one.demos.select("color", examples(12), k=2, deadline_s=DEADLINE_S))
     await is_scoring.wait()
     await nodes.crash(three.name)
     chosen = await selecting

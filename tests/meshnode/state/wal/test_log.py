@@ -1,4 +1,4 @@
-"""The log's public behaviour: durability, group commit, compaction and ownership checks."""
+"""The log's public behavior: durability, group commit, compaction and ownership checks."""
 
 from __future__ import annotations
 

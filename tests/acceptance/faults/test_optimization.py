@@ -1,4 +1,4 @@
-"""Optimisation on real nodes respects the rate limit and repeats no finished request after SIGKILL."""
+"""Optimization on real nodes respects the rate limit and repeats no finished request after SIGKILL."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_optimize_finds_a_better_state_within_the_rate_limit(
     assert "●" in shown
 
 
-def test_killed_optimisation_resumes_without_repeating_requests(
+def test_killed_optimization_resumes_without_repeating_requests(
     cluster: Cluster, model: ModelServer, tmp_path: Path
 ) -> None:
     start_two(cluster)
@@ -109,10 +109,10 @@ def test_killed_optimisation_resumes_without_repeating_requests(
     before = model.asked
     store = open_runs(cluster.environment["MESHNODE_RUNS"])
     run: Any = next(run for run in store.list_runs() if run.run_id != whole["run"])
-    journalled = len(store.load_finished(run.run_id, limit=10_000))
+    journaled = len(store.load_finished(run.run_id, limit=10_000))
     store.close()
-    assert 0 < journalled < total_requests
+    assert 0 < journaled < total_requests
 
     resumed = cluster.json(*arguments[:-1], "--resume", run.run_id)
     assert (resumed["score"], resumed["trials"]) == (whole["score"], whole["trials"])
-    assert resumed["evaluated"] == model.asked - before == total_requests - journalled
+    assert resumed["evaluated"] == model.asked - before == total_requests - journaled

@@ -11,7 +11,7 @@ from tests.e2e.conftest import Cluster, get
 from tests.meshnode.integrations.dspy.model import Model
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.xdist_group("optimisation_budget")
+pytestmark = pytest.mark.xdist_group("optimization_budget")
 
 APP = """
 import dspy, meshnode
@@ -117,7 +117,7 @@ def test_a_judge_in_the_callers_process_counts(mesh):
     assert model.total - before <= 20
 
 
-def test_a_detached_optimisation_pauses_at_the_cap(mesh):
+def test_a_detached_optimization_pauses_at_the_cap(mesh):
     cluster, model = mesh
     line, before = ("optimize", "qa", f"{cluster.folder}/dev.jsonl", "--metric=exact", "--max-trials=4"), model.total
     run = cluster.json(*line, "--budget-usd=0.06", "--detach")["run"]

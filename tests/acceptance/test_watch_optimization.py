@@ -1,4 +1,4 @@
-"""A user watches optimisations in a real terminal and a browser: GEPA detached, and a choice of models attached."""
+"""A user watches optimizations in a real terminal and a browser: GEPA detached, and a choice of models attached."""
 
 import json
 import os
