@@ -11,7 +11,7 @@ FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5 --examples 600 --la
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds lint ruff mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds lint ruff spelling mypy bench soak clean
 
 demo: $(DEMO_READY)  ## an evaluation and a DSPy job each survive a killed host, in about a minute
 	$(BIN)/python -m examples.demo
@@ -94,11 +94,14 @@ SEEDS ?= 200
 seeds: $(READY)  ## the simulations over 200 fixed seeds; after a change to a simulated core: make seeds SEEDS=2000
 	SEEDS=$(SEEDS) $(BIN)/python -m pytest -q -n 2 --dist load $(SEEDED)
 
-lint: ruff mypy  ## style, formatting and types
+lint: ruff spelling mypy  ## style, formatting, spelling and types
 
 ruff: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+
+spelling: $(READY)
+	$(BIN)/codespell *.md Makefile .ci benchmarks channels consensus docker docs examples meshnode tests
 
 mypy: $(READY)
 	$(BIN)/mypy
