@@ -26,7 +26,7 @@ def test_tutorial(tmp_path):
     folder = Path(shutil.copytree(ROOT / "examples/tickets", tmp_path / "tickets"))
     (folder / "models.toml").write_text(with_free_ports((folder / "models.toml").read_text()))
     page = with_free_ports((ROOT / "docs/tutorial.md").read_text())
-    servers, compare, optimize, check, promote, call, roll_back = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    start, compare, optimize, check, promote, call, roll_back, stop = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     environment = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "HOME": str(tmp_path),
@@ -47,11 +47,13 @@ def test_tutorial(tmp_path):
             return False
 
     with ExitStack() as stack:
-        urls = f"http://127.0.0.1:{ports['8001']}/v1/models", f"http://127.0.0.1:{base + 5}/readyz"
-        for line, url in zip(servers.splitlines(), urls, strict=True):
-            server = stack.enter_context(subprocess.Popen(["bash", "-c", f"exec {line}"], cwd=folder, env=environment))
-            stack.callback(server.terminate)
-            wait_until(lambda url=url: responds(url), url)
+        model, node = start.split(" &\n")
+        server = stack.enter_context(subprocess.Popen(["bash", "-c", f"exec {model}"], cwd=folder, env=environment))
+        stack.callback(server.terminate)
+        wait_until(lambda: responds(f"http://127.0.0.1:{ports['8001']}/v1/models"), "the stand-in model")
+        stack.callback(shell, stop)
+        shell(node)
+        assert responds(f"http://127.0.0.1:{base + 5}/readyz")
 
         table = shell(compare).stdout
         assert re.search(r"small.* 0\.00", table), table
