@@ -71,15 +71,17 @@ def links(page: Path) -> Iterator[Piece]:
 
 
 @cache
-def anchors(page: Path) -> frozenset[str]:
-    """Return GitHub's anchors for the page's headings."""
-    found: set[str] = set()
-    for before, token in zip(tokens(page), tokens(page)[1:], strict=False):
-        if before.type == "heading_open":
-            text = "".join(child.content for child in token.children or ())
-            slug = re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
-            number = 0
-            while (slug if not number else f"{slug}-{number}") in found:
-                number += 1
-            found.add(slug if not number else f"{slug}-{number}")
-    return frozenset(found)
+def sections(page: Path) -> dict[str, tuple[Token, ...]]:
+    """Return the tokens below each heading, including its subsections, by GitHub's anchor for it."""
+    found: dict[str, tuple[Token, ...]] = {}
+    every = tokens(page)
+    headings = [(index, token.tag) for index, token in enumerate(every) if token.type == "heading_open"]
+    for start, tag in headings:
+        text = "".join(child.content for child in every[start + 1].children or ())
+        slug = re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
+        number = 0
+        while (anchor := slug if not number else f"{slug}-{number}") in found:
+            number += 1
+        end = next((index for index, other in headings if index > start and other <= tag), len(every))
+        found[anchor] = every[start:end]
+    return found

@@ -6,6 +6,7 @@ import importlib.util
 import json
 import re
 import tomllib
+from itertools import pairwise
 from urllib.parse import unquote
 
 import pytest
@@ -16,7 +17,7 @@ from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
 from tests.docs import settings
-from tests.docs.pages import PAGES, ROOT, Piece, anchors, blocks, code, links
+from tests.docs.pages import PAGES, ROOT, Piece, blocks, code, links, sections
 from tests.meshnode.server.standin import StandIn
 from tests.meshnode.server.test_app import routes_of
 
@@ -31,9 +32,28 @@ def test_every_link_leads_to_a_file_or_a_heading() -> None:
             continue
         name, _, fragment = link.text.partition("#")
         target = (link.page.parent / unquote(name)).resolve() if name else link.page
-        if not target.exists() or (fragment and fragment not in anchors(target)):
+        if not target.exists() or (fragment and fragment not in sections(target)):
             lost.append(f"{link} {link.text}")
     assert lost == []
+
+
+def test_guides_link_only_to_benchmarks_that_have_figures() -> None:
+    """A section has figures if a cell of a table starts with a number. Only overviews link to the whole page."""
+    benchmarks, overviews = ROOT / "docs/benchmarks.md", {"README.md", "CONTRIBUTING.md", "installation.md"}
+    with_figures = {
+        anchor
+        for anchor, body in sections(benchmarks).items()
+        if any(before.type == "td_open" and cell.content[:1].isdigit() for before, cell in pairwise(body))
+    }
+    assert "calls" in with_figures
+    assert "further-benchmarks" not in with_figures
+    empty = []
+    for link in (link for page in PAGES for link in links(page)):
+        name, _, fragment = link.text.partition("#")
+        is_allowed = fragment in with_figures if fragment else link.page.name in overviews
+        if name.endswith(benchmarks.name) and not is_allowed:
+            empty.append(f"{link} {link.text}")
+    assert empty == []
 
 
 def test_every_page_can_be_reached_from_the_readme() -> None:
