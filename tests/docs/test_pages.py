@@ -5,14 +5,15 @@ from __future__ import annotations
 import importlib.util
 import json
 import re
-import tomllib
 from itertools import pairwise
+from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
 
-from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.models import ModelSettings, limits_of, settings_of
 from meshnode.core.config.node import Config
+from meshnode.errors import ConfigError
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
@@ -69,12 +70,25 @@ def test_every_block_names_its_language() -> None:
     assert [f"{one} {one.language!r}" for page in PAGES for one in blocks(page) if one.language not in LANGUAGES] == []
 
 
-def test_data_in_blocks_can_be_read() -> None:
-    for one in (one for page in PAGES for one in blocks(page)):
-        if one.language == "json":
-            json.loads(one.text)
-        elif one.language == "toml":
-            assert tomllib.loads(one.text).keys() <= Config.model_fields.keys(), str(one)
+def test_json_examples_can_be_read() -> None:
+    for one in (one for page in PAGES for one in blocks(page) if one.language == "json"):
+        json.loads(one.text)
+
+
+def test_settings_examples_load(tmp_path: Path) -> None:
+    """Each TOML block, and each settings file that the docs point to, is valid as a node's configuration file."""
+    examples = {str(one): one.text for page in PAGES for one in blocks(page) if one.language == "toml"}
+    examples |= {name: (ROOT / name).read_text() for name in ("docker/meshnode.toml", "examples/tickets/models.toml")}
+    file, rejected = tmp_path / "meshnode.toml", []
+    for where, text in examples.items():
+        file.write_text(text)
+        try:
+            config = Config.load(file)
+            settings_of(config)
+            limits_of(config)
+        except ConfigError as error:
+            rejected.append(f"{where} {error}")
+    assert rejected == []
 
 
 def test_settings_reference_is_up_to_date() -> None:
