@@ -5,18 +5,20 @@ from __future__ import annotations
 import importlib.util
 import json
 import re
-import tomllib
+from itertools import pairwise
+from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
 
-from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.models import ModelSettings, limits_of, settings_of
 from meshnode.core.config.node import Config
+from meshnode.errors import ConfigError
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
 from tests.docs import settings
-from tests.docs.pages import PAGES, ROOT, Piece, anchors, blocks, code, links
+from tests.docs.pages import PAGES, ROOT, Piece, blocks, code, links, sections
 from tests.meshnode.server.standin import StandIn
 from tests.meshnode.server.test_app import routes_of
 
@@ -31,9 +33,28 @@ def test_every_link_leads_to_a_file_or_a_heading() -> None:
             continue
         name, _, fragment = link.text.partition("#")
         target = (link.page.parent / unquote(name)).resolve() if name else link.page
-        if not target.exists() or (fragment and fragment not in anchors(target)):
+        if not target.exists() or (fragment and fragment not in sections(target)):
             lost.append(f"{link} {link.text}")
     assert lost == []
+
+
+def test_guides_link_only_to_benchmarks_that_have_figures() -> None:
+    """A section has figures if a cell of a table starts with a number. Only overviews link to the whole page."""
+    benchmarks, overviews = ROOT / "docs/benchmarks.md", {"README.md", "CONTRIBUTING.md", "installation.md"}
+    with_figures = {
+        anchor
+        for anchor, body in sections(benchmarks).items()
+        if any(before.type == "td_open" and cell.content[:1].isdigit() for before, cell in pairwise(body))
+    }
+    assert "calls" in with_figures
+    assert "further-benchmarks" not in with_figures
+    empty = []
+    for link in (link for page in PAGES for link in links(page)):
+        name, _, fragment = link.text.partition("#")
+        is_allowed = fragment in with_figures if fragment else link.page.name in overviews
+        if name.endswith(benchmarks.name) and not is_allowed:
+            empty.append(f"{link} {link.text}")
+    assert empty == []
 
 
 def test_every_page_can_be_reached_from_the_readme() -> None:
@@ -49,12 +70,25 @@ def test_every_block_names_its_language() -> None:
     assert [f"{one} {one.language!r}" for page in PAGES for one in blocks(page) if one.language not in LANGUAGES] == []
 
 
-def test_data_in_blocks_can_be_read() -> None:
-    for one in (one for page in PAGES for one in blocks(page)):
-        if one.language == "json":
-            json.loads(one.text)
-        elif one.language == "toml":
-            assert tomllib.loads(one.text).keys() <= Config.model_fields.keys(), str(one)
+def test_json_examples_can_be_read() -> None:
+    for one in (one for page in PAGES for one in blocks(page) if one.language == "json"):
+        json.loads(one.text)
+
+
+def test_settings_examples_load(tmp_path: Path) -> None:
+    """Each TOML block, and each settings file that the docs point to, is valid as a node's configuration file."""
+    examples = {str(one): one.text for page in PAGES for one in blocks(page) if one.language == "toml"}
+    examples |= {name: (ROOT / name).read_text() for name in ("docker/meshnode.toml", "examples/tickets/models.toml")}
+    file, rejected = tmp_path / "meshnode.toml", []
+    for where, text in examples.items():
+        file.write_text(text)
+        try:
+            config = Config.load(file)
+            settings_of(config)
+            limits_of(config)
+        except ConfigError as error:
+            rejected.append(f"{where} {error}")
+    assert rejected == []
 
 
 def test_settings_reference_is_up_to_date() -> None:
