@@ -4,6 +4,7 @@
     adapter            runs that loop in a thread, and turns its calls into requests
     side_runs          the minibatches and reflections between trials, stored as rows of the run
     reflection_tasks   sends one reflection to its model
+    proposers          its prompt, from DSPy or the library, and the parser of its response
     contents           pictures in a reflection's prompt, and thinking in its response
     instructions       reads a DSPy program's instructions from a worker
     wide_steps         several proposals in each step, of which one is validated; `mesh.GEPA` uses it too

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, TypeAlias
 from gepa.api import optimize
 from gepa.core.adapter import EvaluationBatch
 from gepa.proposer.reflective_mutation.reflection_lm import ReflectionProposal
-from gepa.strategies.instruction_proposal import InstructionProposalSignature
 
 from meshnode.account import Step
 from meshnode.evaluation.failures import is_infrastructure_failure
@@ -22,6 +21,7 @@ from meshnode.evaluation.metrics.step_feedback import values_of
 from meshnode.evaluation.racing import failure_score
 from meshnode.evaluation.results import Row, plain
 from meshnode.optimization.reflective.contents import without_media
+from meshnode.optimization.reflective.proposers import GepaProposer, proposer_for
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
 
@@ -67,6 +67,7 @@ class GepaThread:
 
     scores: those of `first` on the validation examples. patience: the steps without a promising child that end it.
     perfect_score: minibatches with this score get no reflection. marks_failures: see `RaceRunner`.
+    is_dspy: reflections use the prompt of DSPy's proposer.
     """
 
     def __init__(
@@ -81,11 +82,12 @@ class GepaThread:
         seed: int,
         perfect_score: float,
         marks_failures: bool,
+        is_dspy: bool = False,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._requests: asyncio.Queue[Request | Exception | None] = asyncio.Queue()
         self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        adapter = _Adapter(self, scores, marks_failures=marks_failures)
+        adapter = _Adapter(self, scores, marks_failures=marks_failures, is_dspy=is_dspy)
         options = {
             "adapter": adapter,
             "reflection_strategy": adapter,
@@ -144,7 +146,10 @@ class _Adapter(BestNewChild):
 
     propose_new_texts = None  # GEPA would call it for one proposal at a time
 
-    def __init__(self, thread: GepaThread, first_scores: Sequence[float], *, marks_failures: bool) -> None:
+    def __init__(
+        self, thread: GepaThread, first_scores: Sequence[float], *, marks_failures: bool, is_dspy: bool
+    ) -> None:
+        self._is_dspy = is_dspy
         self._call = thread.call
         self._first_scores = first_scores
         self._marks_failures = marks_failures
@@ -185,15 +190,16 @@ class _Adapter(BestNewChild):
         return {name: records_for(name if len(candidate) > 1 else None, batch.trajectories) for name in names}
 
     def reflect_many(self, jobs: list[tuple[Texts, Any, list[str]]]) -> list[tuple[ReflectionProposal, _Adapter]]:
+        proposer = proposer_for(is_dspy=self._is_dspy)  # here, because importing DSPy would stall the event loop
         wanted = {
-            (job, name): _reflection(name, texts[name], records[name])
+            (job, name): _reflection(proposer, name, texts[name], records[name])
             for job, (texts, records, names) in enumerate(jobs)
             for name in names
             if records[name]
         }
         proposals = [ReflectionProposal(new_texts={}, prompts={}, raw_lm_outputs={}) for _ in jobs]
         for (job, name), response in zip(wanted, self._call(Reflect(list(wanted.values()))), strict=True):
-            text = InstructionProposalSignature.output_extractor((response or "").strip())["new_instruction"]
+            text = proposer.instruction_in(response or "")
             if text and text != jobs[job][0][name]:
                 proposals[job].new_texts[name] = text
         return [(proposal, self) for proposal in proposals]
@@ -206,17 +212,19 @@ def _batch_of(scores: Sequence[float], trajectories: list[Any] | None = None) ->
     return EvaluationBatch(outputs=[None] * len(scores), scores=list(scores), trajectories=trajectories)
 
 
-def _reflection(name: str, instructions: str, records: Sequence[Mapping[str, Any]]) -> Reflection:
+def _reflection(
+    proposer: GepaProposer, name: str, instructions: str, records: Sequence[Mapping[str, Any]]
+) -> Reflection:
     images: list[str] = []
     shown = without_media([{key: value for key, value in one.items() if key != _ROW} for one in records], images)
-    fields = {"current_instruction_doc": instructions, "dataset_with_feedback": shown}
-    text, rows = str(InstructionProposalSignature.prompt_renderer(fields)), [one[_ROW] for one in records]
-    if not images:
-        return Reflection(name, instructions, text, rows)
-    parts: list[dict[str, Any]] = [{"type": "text", "text": text}]
-    for number, url in enumerate(images, 1):
-        parts += [{"type": "text", "text": f"[picture {number}]"}, {"type": "image_url", "image_url": {"url": url}}]
-    return Reflection(name, instructions, [{"role": "user", "content": parts}], rows)
+    *before, last = proposer.messages(instructions, shown)
+    if images:
+        parts: list[dict[str, Any]] = [{"type": "text", "text": last["content"]}]
+        for number, url in enumerate(images, 1):
+            parts += [{"type": "text", "text": f"[picture {number}]"}, {"type": "image_url", "image_url": {"url": url}}]
+        last = {**last, "content": parts}
+    prompt = [*before, last] if before or images else last["content"]
+    return Reflection(name, instructions, prompt, [one[_ROW] for one in records])
 
 
 def records_for(predictor: str | None, rows: Iterable[tuple[Example, Row]]) -> list[dict[str, Any]]:

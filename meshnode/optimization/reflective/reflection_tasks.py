@@ -24,7 +24,7 @@ CUT_OFF = "the response was cut off before it had an instruction; raise the refl
 
 
 class Reflection(NamedTuple):
-    """A request for new instructions for one predictor. prompt: a string, or messages if it has pictures."""
+    """A request for new instructions for one predictor. prompt: one message's text, or messages."""
 
     predictor: str
     instructions: str
@@ -51,8 +51,8 @@ async def run_reflection(backend: Backend, task: RunTask) -> TaskReply:
     output = without_thinking(response.text)
     if output is None or response.body["choices"][0].get("finish_reason") in ("length", "content_filter"):
         return TaskReply(error=TaskError("CutOff", CUT_OFF, code="CutOff"), account=Account([use]), is_paid=True)
-    prompt = fields["messages"] if isinstance(fields["messages"], str) else fields["messages"][0]["content"][0]["text"]
-    prediction = pack({"prompt": prompt, "output": output})
+    prompt = fields["messages"] if isinstance(fields["messages"], str) else fields["messages"][-1]["content"]
+    prediction = pack({"prompt": prompt if isinstance(prompt, str) else prompt[0]["text"], "output": output})
     return TaskReply(prediction, seconds=time.perf_counter() - started, account=Account([use]), is_paid=True)
 
 

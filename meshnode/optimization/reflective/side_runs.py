@@ -52,6 +52,7 @@ class SideRuns:
     ) -> None:
         self._mesh, self._program, self._request, self._runner = mesh, program, request, runner
         self._models, self._require_funds, self._has_budget = models, require_funds, has_budget
+        self.is_in_process = request.in_process is not None  # such a program makes its own reflections
         self._slots = itertools.count(SIDE_TRIALS)
         self._good_reflections = GoodExamples()
         self._program_model: str | None = None

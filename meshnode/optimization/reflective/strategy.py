@@ -31,6 +31,8 @@ ONLY = "instructions"  # GEPA's name for the instructions of a program with one 
 class SideRunner(Protocol):
     """Does the work between two trials; see `side_runs.SideRuns`."""
 
+    is_in_process: bool
+
     async def instructions_of(self, state: State) -> str | dict[str, str] | None:
         """Return the program's instructions in a state, if they can be read."""
 
@@ -172,7 +174,8 @@ class Gepa:
         else:
             return None
         self._pool, state = [first], first.candidate.state
-        instructions = await side_runs.instructions_of(state) or state.get("instructions") or ""
+        of_dspy = await side_runs.instructions_of(state)
+        instructions = of_dspy or state.get("instructions") or ""
         texts = dict(instructions) if isinstance(instructions, Mapping) else {ONLY: instructions}
         self._first, self._has_predictors = texts, isinstance(instructions, Mapping)
         # The program would copy the answers of its demos.
@@ -189,6 +192,7 @@ class Gepa:
             seed=self._rng.getrandbits(32),
             perfect_score=self._perfect_score(first),
             marks_failures=self._space.version > 2,
+            is_dspy=of_dspy is not None and not side_runs.is_in_process,
         )
         return self._thread
 

@@ -1,5 +1,6 @@
 """A model that knows only what its prompt states as "X means Y", and that reflects by collecting such statements."""
 
+import json
 import re
 import threading
 from collections import Counter
@@ -38,7 +39,8 @@ class Dictionary(Model):
         if is_held:
             self.opened.wait(120)
         if is_reflection:
-            content = "```\n" + " ".join(f"{word} means {sense}." for word, sense in sorted(facts.items())) + "\n```"
+            new = " ".join(f"{word} means {sense}." for word, sense in sorted(facts.items()))
+            content = json.dumps({"new_instruction": new}) if "`new_instruction`" in text else f"```\n{new}\n```"
         else:
             prompt = prompt_parsing.read(messages)
             sense = facts.get(prompt.question.split()[-1], "unknown")
