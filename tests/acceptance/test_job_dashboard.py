@@ -10,6 +10,7 @@ import pytest
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
+from tests.docs.pages import readme_blocks
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
 from tests.meshnode.jobs.test_replay_of_scripts import ASK
 from tests.support.commands import ROOT
@@ -136,6 +137,25 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
     expect(page.locator("#about-figures")).to_contain_text("with another time, id or folder1")
     assert not page.locator("main img").count()
     assert not complaints
+
+
+def test_a_job_leads_with_the_report_of_optimize(vendor, cluster, page, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    (project := tmp_path / "project").mkdir()
+    start = readme_blocks("Submitting a script")[0].splitlines()[:-4]
+    (project / "tune.py").write_text("\n".join([*start, *readme_blocks("Optimizing the script")]))
+    save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
+    cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
+    flags = ("--mesh-key", str(key), "--accept-apps", str(tmp_path / "apps"), "--provider", "openai")
+    host = cluster.start("host", app=None, arguments=flags)
+    run_id = json.loads(cluster.meshnode("submit", "--json", "--node", "host", str(project / "tune.py")).stdout)["run"]
+    cluster.meshnode("runs", "wait", run_id, "--node", "host")
+    report = cluster.json("runs", "show", run_id, "--node", "host")["score_history"]["result"]["report"]
+
+    page.goto(f"http://{host.http}/runs/{run_id}")
+    expect(page.locator("#about-figures")).to_contain_text(f"held-out score{report['held-out score']}")
+    assert page.locator("#about-figures").text_content().startswith(next(iter(report)))
 
 
 def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, cluster, page, tmp_path):  # noqa: F811
