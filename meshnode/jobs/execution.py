@@ -221,7 +221,7 @@ class Execution:
         has_budget = mesh.state.machine.ledger.rules(account_of_run(self._run_id)) is not None
         if has_budget and await spent_on(mesh, self._run_id) is None:  # its remote programs are not recorded either
             self._state.warning = _UNSEEN if is_success else ""  # beside an error, it would mislead
-            self._log.add_note(f"warning: {_UNSEEN}")
+            self._warn(_UNSEEN)
 
     async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
         cache, script = self._site.cache, self._spec.script
@@ -241,7 +241,7 @@ class Execution:
         if earlier is None or earlier.requirements != environment.versions.requirements:
             await self._store(Delta(parts=[json_part(parts.VERSIONS, environment.versions)]))
         for warning in environment.warnings:
-            self._log.add_note(f"warning: {warning}")
+            self._warn(warning)
         if withheld := [name for name in project.withheld if name not in (*self._spec.secrets, *self._spec.env)]:
             self._log.add_note(f"withheld from .env: {', '.join(withheld)}")
         return environment
@@ -312,7 +312,7 @@ class Execution:
         await stored.load(number - 1)
         kept, root, folders = KeptFiles(self._spec.keep), self._workspace.root, self._site.unstored
         try:
-            restored = await kept.restore(stored.read, stored.listed.files, root)
+            restored = await kept.restore(stored.read, stored.listed.files, root, self._warn)
             count = len(restored)
             if any(one.attempt == number - 1 and one.count for one in stored.listed.unstored):
                 count += await asyncio.to_thread(
@@ -326,7 +326,10 @@ class Execution:
             self._log.add_note(f"restored {count:,} kept file{'s' if count > 1 else ''}")
         report = UnstoredFiles(attempt=number, host=self._site.name, folder=str(folders.link(self._run_id, number)))
         scanner = Scanner(root, project, kept.may_include)
-        return AttemptResults(stored, scanner, report, lambda text: self._log.add_note(f"warning: {text}"), restored)
+        return AttemptResults(stored, scanner, report, self._warn, restored)
+
+    def _warn(self, text: str) -> None:
+        self._log.add_note(f"warning: {text}")
 
     async def _finish_results(self, results: AttemptResults, storing: asyncio.Task[None]) -> None:
         self._activity = "storing its results"
@@ -369,7 +372,7 @@ class Execution:
                 self._log.add_note(_DIVERGED)
             if gateway.report.may_repeat_samples and not state.replay.may_repeat_samples:
                 state.warning = _REPEATED_SAMPLES
-                self._log.add_note(f"warning: {_REPEATED_SAMPLES}")
+                self._warn(_REPEATED_SAMPLES)
             state.replay = replace(gateway.report)
             self._live.done = state.replay.recorded + state.replay.requested
         self._live.score = self._evaluations.summary.get("score")

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 from meshnode.detached.chunks import Read
 from meshnode.errors import InvalidInput
 from meshnode.jobs.changes import Scanner, folders_of
-from meshnode.jobs.result_list import StoredFile, read_contents
+from meshnode.jobs.result_list import FileReplaced, StoredFile, read_contents
 from meshnode.jobs.workspace import OWN_FILES, Workspace
 from meshnode.shipping.project import Project
 
@@ -34,16 +34,24 @@ class KeptFiles:
             f"{path}/".startswith(f"{one}/") or one.startswith(f"{path}/") for one in self._patterns if one != "project"
         )
 
-    async def restore(self, read: Read, files: Sequence[StoredFile], root: Path) -> list[StoredFile]:
+    async def restore(
+        self, read: Read, files: Sequence[StoredFile], root: Path, warn: Callable[[str], None]
+    ) -> list[StoredFile]:
         """Write the kept ones of the stored files into a workspace, and return them. Raises OSError or StorageError."""
-        kept = [one for one in files if self.includes(one.path)]
-        for file in kept:
+        restored = []
+        for file in (one for one in files if self.includes(one.path)):
             target = await asyncio.to_thread(_make_room, root / file.path)
             mode = 0o777 if file.executable else 0o666
-            with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as written:  # noqa: ASYNC230
-                async for data in read_contents(read, [file]):
-                    await asyncio.to_thread(written.write, data)
-        return kept
+            try:
+                with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as written:  # noqa: ASYNC230
+                    async for data in read_contents(read, [file]):
+                        await asyncio.to_thread(written.write, data)
+            except FileReplaced:
+                await asyncio.to_thread(target.unlink)
+                warn(f"{file.name} is not restored, because it was being replaced when this job was backed up")
+            else:
+                restored.append(file)
+        return restored
 
     def restore_unstored(self, earlier: Workspace, root: Path) -> int:
         """Link the kept files that the previous attempt could not store into a workspace, and count them. Blocks."""

@@ -14,10 +14,12 @@ import pytest
 from meshnode.detached.chunks import read_chunks
 from meshnode.errors import MeshError
 from meshnode.jobs import changes, parts, result_parts, results, unstored
+from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.reader import JobReader
+from meshnode.jobs.result_list import StoredFile
 from meshnode.shipping.bundle import File
 from meshnode.shipping.project import Project
-from meshnode.storage.copies import Part
+from meshnode.storage.copies import Delta, Part
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import log_of, started
 from tests.support.waiting import until
@@ -106,6 +108,20 @@ time.sleep(60)
     [left] = (await job.stored.result()).unstored
     assert (left.paths, Path(left.folder, left.paths[0]).read_text()) == (["project/checkpoint"], "ha")
     unstored.UnstoredFolders(lab.folder / "host/jobs", 0).expire(lambda _: True)
+
+
+async def test_a_kept_file_that_a_backup_caught_as_it_was_replaced_is_named_and_skipped(tmp_path):
+    async def read(_section, after):
+        return Delta(parts=[Part(after + 1, b"new")])
+
+    files = [
+        StoredFile(f"kept/{name}", 3, hashlib.sha256(name.encode()).digest(), False, 1, parts=(7,))
+        for name in ("old", "new")
+    ]
+    warnings = []
+    assert await KeptFiles([]).restore(read, files, tmp_path, warnings.append) == files[1:]
+    assert [one.name for one in (tmp_path / "kept").iterdir()] == ["new"]
+    assert ["old is not restored" in one for one in warnings] == [True]
 
 
 async def test_other_files_are_stored_or_stay_on_the_host_for_a_time(lab, monkeypatch):

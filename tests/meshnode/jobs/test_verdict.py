@@ -147,17 +147,20 @@ async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):  # noqa: F
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("prompt", "warns"), [('"same"', True), ("str(trial)", False)])
-async def test_a_script_that_resumes_among_equal_requests_is_warned(lab, prompt, warns):  # noqa: F811
+@pytest.mark.parametrize(
+    ("prompt", "first", "paid", "warns"), [('"same"', 2, 4, False), ("str(trial)", 2, 4, False), ('"same"', 1, 3, True)]
+)
+async def test_a_script_that_resumes_gets_new_samples_or_a_warning(lab, prompt, first, paid, warns):  # noqa: F811
     script = f"""
 done = os.path.join(os.environ["MESHNODE_KEEP_DIR"], "done")
-for trial in (2, 3) if os.path.exists(done) else (0, 1):
+for trial in range({first}, 4) if os.path.exists(done) else range({first}):
     ask({prompt})
 open(done, "w").write("2")
-sys.exit(trial == 1)
+sys.exit(trial < 3)
 """
     async with Stub(chat_handler("a")) as stub:
         job = await lab.submit(await lab.start("host", models={"small": {"base": stub.base}}), ASK + script)
         assert not (await job.wait()).warning
         await job.resume()
         assert ("finished samples" in (await job.wait()).warning) == warns
+        assert len(stub.asked) == paid
