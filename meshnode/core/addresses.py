@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import socket
+from functools import lru_cache
 
 from meshnode.errors import ConfigError
 
@@ -53,6 +54,7 @@ def is_local_address(host: str) -> bool:
     return True
 
 
+@lru_cache(256)  # called for each HTTP request
 def is_ip(host: str) -> bool:
     """Return whether a host is an IP address rather than a name."""
     try:

@@ -13,10 +13,8 @@ browser chat clients work (CORS, fetch.spec.whatwg.org).
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import socket
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from typing import Any, Protocol
 
 import msgspec
@@ -24,6 +22,7 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from consensus.machines.api_keys import ApiKey
+from meshnode.core.addresses import is_ip
 from meshnode.core.audit import acting_as
 from meshnode.errors import MeshError
 from meshnode.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential
@@ -245,7 +244,7 @@ class AccessControl:
 
     def _is_ours(self, host: str) -> bool:
         name = _hostname(host)
-        return name in self._hosts or name.endswith(".localhost") or _is_ip(name)
+        return name in self._hosts or name.endswith(".localhost") or is_ip(name)
 
 
 #: What is accepted besides the node token, where a key with read access is not.
@@ -280,15 +279,6 @@ def _hostname(host: str) -> str:
         return host[1:].partition("]")[0]
     name, colon, port = host.rpartition(":")
     return name if colon and port.isdecimal() else host
-
-
-@lru_cache(256)
-def _is_ip(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
 
 
 async def _refuse(send: Send, status: int, code: str, message: str, reason: str) -> None:

@@ -55,7 +55,6 @@ CELL = 240  # maximum characters in a table cell
 WHOLE = 256 * 1024  # maximum size of a value in the detail view
 HEAVY_BYTES = 1 << 20  # larger rows are not decoded for a table
 MAX_ROWS = 200
-PAGE = 2000
 MAX_PAIRS = 2000
 
 # Bidirectional text characters, matching page.js (Unicode Standard Annex 9).

@@ -28,8 +28,6 @@ from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, e
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
 
-Demo = Mapping[str, Any]
-
 _PLAIN = (str, int, float, bool, type(None))
 _CODED = "\0"
 
