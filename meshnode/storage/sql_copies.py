@@ -19,6 +19,7 @@ from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
 from meshnode.storage.runs import MAX_INDEX
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
+_ADVANCE_FENCE = sa.text("UPDATE meshnode_fences SET fence = :token WHERE run_id = :run AND fence <= :token")
 _LABEL = sa.text(
     "SELECT set_config('application_name', :label, true), "
     "set_config('idle_in_transaction_session_timeout', '30s', true)"
@@ -58,8 +59,7 @@ class SqlCopies(sql.SqlRuns):
                 _preempt_stale_writers(connection, run_id, fence, is_takeover=delta == Delta())
             if delta.creates:
                 connection.execute(self._upsert(fences).on_conflict_do_nothing(), {"run_id": run_id, "fence": fence})
-            advance = fences.update().where(fences.c.run_id == run_id, fences.c.fence <= fence).values(fence=fence)
-            if not connection.execute(advance).rowcount:
+            if not connection.execute(_ADVANCE_FENCE, {"run": run_id, "token": fence}).rowcount:
                 raise StorageError(f"run {run_id} has a newer owner, or this copy of it was deleted")
             if (run := delta.run) is not None:
                 self._replace(connection, sql._runs, [sql._run_row(run)])
