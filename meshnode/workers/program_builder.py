@@ -117,7 +117,7 @@ class Programs:
                     self._building.pop(key, None)
             return program
 
-    def describe(self, name: str, state: bytes | None) -> dict[str, Any]:
+    def describe(self, name: str, state: bytes | None, with_prompt: bool = False) -> dict[str, Any]:
         """Build a program and describe it. Raises as `build` does.
 
         gaps: its requests that no budget can limit. The others are None unless its adapter knows them.
@@ -129,6 +129,7 @@ class Programs:
             "predictors": msgspec.to_builtins(getattr(function, "find_predictors", lambda: None)()),
             "inputs": getattr(function, "find_inputs", lambda: None)(),
             "demos": getattr(function, "find_demos", lambda: None)(),
+            "reflection_prompt": getattr(function, "find_reflection_prompt", lambda: None)() if with_prompt else None,
         }
 
     def _now(self, name: str) -> _Declared:

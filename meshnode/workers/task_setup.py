@@ -32,7 +32,9 @@ BATCH_S = 0.25  # after this long, the rest of a batch is left to other tasks
 def ready_program(programs: Programs, task: Task) -> Program | None:
     """Return the task's program, or None if it needs building. For a stored prediction, it returns that prediction."""
     if task.options is not None and task.options.finds_budget_gaps:
-        return Program(task.program, lambda _inputs: programs.describe(task.program, task.state))
+        return Program(
+            task.program, lambda inputs: programs.describe(task.program, task.state, "with_reflection_prompt" in inputs)
+        )
     if task.options is not None and (packed := task.options.prediction) is not None:
         return Program(task.program, lambda _inputs: unpack(packed))
     return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)

@@ -41,6 +41,7 @@ def test_a_takeover_repeats_only_the_requests_in_flight(cluster, request):
         "define": " ".join(f"stem{n} means sense{n}." for n in range(4)),
     }
     assert "Shorten it. word0 means stem0." in model.reflections[0], "it starts from the program's own instructions"
+    assert "`new_instruction`" in model.reflections[0], "DSPy's proposer asks for that field"
     needed = model.requests.copy()
 
     model.requests.clear()

@@ -57,6 +57,7 @@ FEATURES = (SHARED_CACHE, USAGE, AHEAD, ONE_EXAMPLE)
 # Without these, DSPy itself cannot call a model or a callback.
 CALLBACKS = Feature("callbacks on remote programs", ("dspy.utils.callback:ACTIVE_CALL_ID", "dspy._vendor.lm15:serde"))
 METERING = Feature("metering of ordinary models", (f"{EXECUTION}:_attempt", f"{EXECUTION}:_aattempt"))
+GEPA_PROMPT = Feature("DSPy's prompt for reflections", ("dspy.adapters.base:prompt_to_openai_messages",))
 GEPA_ADAPTER = Feature("mesh.GEPA", ("dspy.teleprompt.gepa.gepa_utils:DspyAdapter",))
 
 

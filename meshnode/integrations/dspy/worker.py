@@ -38,6 +38,7 @@ from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 from meshnode.integrations.dspy_upstream import is_mesh_model
+from meshnode.optimization.reflective import INSTRUCTIONS_HERE, RECORDS_HERE, Messages
 from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
@@ -115,6 +116,15 @@ class ServedProgram:
             models = [lm for lm in self._known_models() if not is_mesh_model(lm) and isinstance(lm, dspy.LM)]
             return [f"{lm.model}: it cannot be metered in this process; use a mesh model" for lm in models]
         return [gap for lm in self._known_models() if (gap := why_unmetered(lm))]
+
+    @staticmethod
+    def find_reflection_prompt() -> Messages | None:
+        """Return the prompt of GEPA's default proposer, with placeholders. DSPy 3.4 has none of its own."""
+        if (kind := internals.built_in_proposer()) is object or not internals.works(internals.GEPA_PROMPT):
+            return None
+        [as_messages], proposer = internals.use(internals.GEPA_PROMPT), kind()
+        inputs = {"current_instruction": INSTRUCTIONS_HERE, "examples_with_feedback": RECORDS_HERE}
+        return list(as_messages(proposer.adapter.format(proposer.propose.signature, [], inputs)))
 
     def find_instructions(self) -> str | dict[str, str]:
         """Return the instructions that an optimizer may rewrite."""

@@ -13,5 +13,10 @@ GEPA's own checkpoint is a pickle, and is not used. As in a job, a resumed run s
 stored rows answer its requests.
 """
 
+from typing import Any
+
+Messages = list[dict[str, Any]]
+
+INSTRUCTIONS_HERE, RECORDS_HERE = "<meshnode instructions>", "<meshnode records>"  # in the template of DSPy's prompt
 WIDTH = 12  # proposals in each step
 MINIBATCH = 3  # examples for each reflection; GEPA's default

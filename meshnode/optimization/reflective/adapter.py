@@ -20,8 +20,9 @@ from meshnode.evaluation.labels import split
 from meshnode.evaluation.metrics.step_feedback import values_of
 from meshnode.evaluation.racing import failure_score
 from meshnode.evaluation.results import Row, plain
+from meshnode.optimization.reflective import Messages
 from meshnode.optimization.reflective.contents import without_media
-from meshnode.optimization.reflective.proposers import GepaProposer, proposer_for
+from meshnode.optimization.reflective.proposers import instruction_in, messages_for
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
 
@@ -67,7 +68,7 @@ class GepaThread:
 
     scores: those of `first` on the validation examples. patience: the steps without a promising child that end it.
     perfect_score: minibatches with this score get no reflection. marks_failures: see `RaceRunner`.
-    is_dspy: reflections use the prompt of DSPy's proposer.
+    template: see `proposers`.
     """
 
     def __init__(
@@ -82,12 +83,12 @@ class GepaThread:
         seed: int,
         perfect_score: float,
         marks_failures: bool,
-        is_dspy: bool = False,
+        template: Messages | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._requests: asyncio.Queue[Request | Exception | None] = asyncio.Queue()
         self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        adapter = _Adapter(self, scores, marks_failures=marks_failures, is_dspy=is_dspy)
+        adapter = _Adapter(self, scores, marks_failures=marks_failures, template=template)
         options = {
             "adapter": adapter,
             "reflection_strategy": adapter,
@@ -147,9 +148,9 @@ class _Adapter(BestNewChild):
     propose_new_texts = None  # GEPA would call it for one proposal at a time
 
     def __init__(
-        self, thread: GepaThread, first_scores: Sequence[float], *, marks_failures: bool, is_dspy: bool
+        self, thread: GepaThread, first_scores: Sequence[float], *, marks_failures: bool, template: Messages | None
     ) -> None:
-        self._is_dspy = is_dspy
+        self._template = template
         self._call = thread.call
         self._first_scores = first_scores
         self._marks_failures = marks_failures
@@ -190,16 +191,15 @@ class _Adapter(BestNewChild):
         return {name: records_for(name if len(candidate) > 1 else None, batch.trajectories) for name in names}
 
     def reflect_many(self, jobs: list[tuple[Texts, Any, list[str]]]) -> list[tuple[ReflectionProposal, _Adapter]]:
-        proposer = proposer_for(is_dspy=self._is_dspy)  # here, because importing DSPy would stall the event loop
         wanted = {
-            (job, name): _reflection(proposer, name, texts[name], records[name])
+            (job, name): _reflection(self._template, name, texts[name], records[name])
             for job, (texts, records, names) in enumerate(jobs)
             for name in names
             if records[name]
         }
         proposals = [ReflectionProposal(new_texts={}, prompts={}, raw_lm_outputs={}) for _ in jobs]
         for (job, name), response in zip(wanted, self._call(Reflect(list(wanted.values()))), strict=True):
-            text = proposer.instruction_in(response or "")
+            text = instruction_in(response or "")
             if text and text != jobs[job][0][name]:
                 proposals[job].new_texts[name] = text
         return [(proposal, self) for proposal in proposals]
@@ -213,11 +213,11 @@ def _batch_of(scores: Sequence[float], trajectories: list[Any] | None = None) ->
 
 
 def _reflection(
-    proposer: GepaProposer, name: str, instructions: str, records: Sequence[Mapping[str, Any]]
+    template: Messages | None, name: str, instructions: str, records: Sequence[Mapping[str, Any]]
 ) -> Reflection:
     images: list[str] = []
     shown = without_media([{key: value for key, value in one.items() if key != _ROW} for one in records], images)
-    *before, last = proposer.messages(instructions, shown)
+    *before, last = messages_for(template, instructions, shown)
     if images:
         parts: list[dict[str, Any]] = [{"type": "text", "text": last["content"]}]
         for number, url in enumerate(images, 1):

@@ -17,6 +17,7 @@ from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.executor import HostFailure
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Mesh
+from meshnode.optimization.reflective import Messages
 from meshnode.optimization.state_precheck import NO_INPUTS, was_built
 from meshnode.programs.tasks.observation import TaskOptions
 
@@ -35,16 +36,21 @@ class _FindInstructions(Evaluation):
         return super().judge(send, reply)
 
 
-async def instructions_of(mesh: Mesh, program: str, settings: Settings) -> str | dict[str, str] | None:
-    """Return the instructions of a DSPy program in a state, by predictor if it has several. None for a plain one."""
+async def instructions_of(
+    mesh: Mesh, program: str, settings: Settings
+) -> tuple[str | dict[str, str] | None, Messages | None]:
+    """Return the instructions of a DSPy program in a state, by predictor if it has several. None for a plain one.
+
+    Also return the template of the prompt of DSPy's proposer, if the worker has one.
+    """
     once = replace(settings, metric=NO_METRIC, keep_results=True, pace=None, good_examples=None)
-    [row] = (await _FindInstructions(mesh, program, [{}], once).run()).results
+    [row] = (await _FindInstructions(mesh, program, [{"with_reflection_prompt": True}], once).run()).results
     if row.error is not None:
         raise MeshError(f"cannot read the instructions of {program!r}: {row.error.message}")
     found: str | dict[str, str] | None = row.prediction["instructions"]
     if isinstance(found, dict):
         await _require_support(mesh, program, found, settings.tags)
-    return found
+    return found, row.prediction.get("reflection_prompt")
 
 
 async def _require_support(mesh: Mesh, program: str, instructions: dict[str, str], tags: Mapping[str, str]) -> None:

@@ -21,6 +21,7 @@ from meshnode.evaluation.results import Row
 from meshnode.mesh import Mesh
 from meshnode.models.request_types import Backend
 from meshnode.optimization.concurrency import run_all
+from meshnode.optimization.reflective import Messages
 from meshnode.optimization.reflective.instructions import instructions_of
 from meshnode.optimization.reflective.reflection_tasks import Reflection, run_reflection
 from meshnode.optimization.request import OptimizationRequest
@@ -52,7 +53,7 @@ class SideRuns:
     ) -> None:
         self._mesh, self._program, self._request, self._runner = mesh, program, request, runner
         self._models, self._require_funds, self._has_budget = models, require_funds, has_budget
-        self.is_in_process = request.in_process is not None  # such a program makes its own reflections
+        self.prompt_template: Messages | None = None  # of a DSPy program on workers, after `instructions_of`
         self._slots = itertools.count(SIDE_TRIALS)
         self._good_reflections = GoodExamples()
         self._program_model: str | None = None
@@ -62,7 +63,8 @@ class SideRuns:
         """Return the instructions of a DSPy program in this state; see `instructions.instructions_of`."""
         if self._request.in_process is not None:
             return self._request.in_process.instructions_of(state)
-        return await instructions_of(self._mesh, self._program, self._runner.settings(state, 0))
+        found, self.prompt_template = await instructions_of(self._mesh, self._program, self._runner.settings(state, 0))
+        return found
 
     async def evaluate(self, batches: Sequence[Batch], *, traced: bool) -> list[list[Row]]:
         """Return the rows of each state on its examples. traced: with their steps, and the feedback on these."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.results import Row
 from meshnode.optimization import mutation
-from meshnode.optimization.reflective import MINIBATCH, WIDTH
+from meshnode.optimization.reflective import MINIBATCH, WIDTH, Messages
 from meshnode.optimization.score_scale import real_scores, tops_out_at_one
 from meshnode.optimization.search_space import Candidate, Space, State, Trial, best_of
 from meshnode.optimization.strategies import Overhead
@@ -31,7 +31,7 @@ ONLY = "instructions"  # GEPA's name for the instructions of a program with one 
 class SideRunner(Protocol):
     """Does the work between two trials; see `side_runs.SideRuns`."""
 
-    is_in_process: bool
+    prompt_template: Messages | None
 
     async def instructions_of(self, state: State) -> str | dict[str, str] | None:
         """Return the program's instructions in a state, if they can be read."""
@@ -174,8 +174,7 @@ class Gepa:
         else:
             return None
         self._pool, state = [first], first.candidate.state
-        of_dspy = await side_runs.instructions_of(state)
-        instructions = of_dspy or state.get("instructions") or ""
+        instructions = await side_runs.instructions_of(state) or state.get("instructions") or ""
         texts = dict(instructions) if isinstance(instructions, Mapping) else {ONLY: instructions}
         self._first, self._has_predictors = texts, isinstance(instructions, Mapping)
         # The program would copy the answers of its demos.
@@ -192,7 +191,7 @@ class Gepa:
             seed=self._rng.getrandbits(32),
             perfect_score=self._perfect_score(first),
             marks_failures=self._space.version > 2,
-            is_dspy=of_dspy is not None and not side_runs.is_in_process,
+            template=side_runs.prompt_template,
         )
         return self._thread
 
