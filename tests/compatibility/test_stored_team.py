@@ -63,7 +63,8 @@ async def test_detached_runs_continue_without_repeating_a_row(team):
             assert {row.prediction["temperature"] for row in result.results} == {0.2}, "the state that it began with"
         assert model.statistics.answered == 3 * 2, "only the two missing rows of three runs are paid for"
         calls = {one["run"]: one["calls"] for one in (await request(node, "/models/spent?by=run")).json()}
-        assert calls == {one["run"]: 2 if one["run"] == runs["cancelled"].id else 4 for one in expected["spent"]}
+        resumed = {runs[name].id for name in ("interrupted", "paused", "with-failures")}
+        assert calls == {one["run"]: one["calls"] + 2 * (one["run"] in resumed) for one in expected["spent"]}
 
         await runs["half-optimised"].resume()
         for name in ("optimised", "half-optimised"):
