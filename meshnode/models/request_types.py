@@ -20,12 +20,14 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
+from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 from meshnode.models.json_bodies import encode, fields_of
 from meshnode.models.responses.sources import ByteStream
 from meshnode.models.responses.stream import CompletionCallback, ResponseStream
 from meshnode.models.responses.usage_types import Usage as Usage
 from meshnode.models.responses.usage_types import UsageDetails as UsageDetails
+from meshnode.models.responses.usage_types import tier_named
 
 #: A request's API format, which determines its path under /v1. For "stored_response", see `stored_responses`.
 #: "gemini" is Gemini's own, for jobs; its body has the added fields `model`, `method` and `stream` from its URL.
@@ -92,6 +94,8 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
     is_job: it has the terms of the job that sends it; see `meshnode.jobs.terms`.
     price: dollars per million input and output tokens, which apply only if its endpoint knows no price.
+    has_fallback: its sender has another way to get the response, so no endpoint is tried twice or backs off.
+    original_body: the body before a job's economy mode changed its price. Responses are shared and cached by this.
     """
 
     model: str
@@ -107,11 +111,21 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     is_local: bool = False
     is_job: bool = False
     price: tuple[float, float] | None = None
+    has_fallback: bool = False
+    original_body: bytes = b""
 
     @cached_property
     def fields(self) -> Mapping[str, msgspec.Raw]:
         """The body's top-level fields, undecoded. Use these rather than parse the body again. Raises InvalidInput."""
         return fields_of(self.body)
+
+    @property
+    def tier(self) -> str:
+        """The service tier that it requests, in any vendor's format; empty for the standard one."""
+        with suppress(InvalidInput, *UNDECODABLE):
+            if (name := self.fields.get("service_tier") or self.fields.get("serviceTier")) is not None:
+                return tier_named(msgspec.json.decode(name))
+        return ""
 
     @property
     def may_lower_output(self) -> bool:

@@ -24,11 +24,13 @@ from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.providers import health_check_of, provider_of
 from meshnode.models.request_types import UNMETERED, Answer, Backend, BackendMiddleware, Call, Usage
+from meshnode.models.responses.usage_types import FLEX_QUEUE_S
 from meshnode.models.routing.advertisements import Offer, OfferState, fingerprint, next_version
 from meshnode.models.routing.stored_responses import IssuedIds
 
 PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
 MAX_PROBE_DELAY_S = 30.0  # also the time after which a server without a health check gets requests again
+_SEPARATE_TIERS = ("flex", "priority", "fast", "ultrafast")  # each has its own capacity at the vendor
 
 
 class Endpoint:
@@ -69,18 +71,33 @@ class Endpoint:
         self._upstream = fingerprint(settings.api, address, settings.model or name, *[repr(rules)] * any(rules))
         self.on_answered: Callable[[float, float, float], None] | None = None
         backend = with_native_formats(backend_of(self._provider, settings), self._provider)
-        limited = with_time_limits(
-            with_redaction(with_ollama_format(backend, self._provider, settings)),
-            first_token_s=settings.first_token_timeout_s,
-            gap_s=settings.gap_timeout_s,
-            total_s=settings.timeout_s,
+        self._server = with_redaction(with_ollama_format(backend, self._provider, settings))
+        self._limits = limits
+        self._unmetered = with_throttle(self._timed(0.0), Throttle(settings.parallel))
+        limited = self._with_latency_reports(self._limited(self._throttle, 0.0))
+        self._standard = with_breaker(with_throttle(limited, self._throttle), self._breaker)
+        self._tiers: dict[tuple[str, bool], Backend] = {}
+        self._backend = with_parameters(with_statistics(self._send_at_tier, self.statistics), settings)
+
+    def _timed(self, queue_s: float) -> Backend:
+        first_token_s, total_s = self.settings.first_token_timeout_s + queue_s, self.settings.timeout_s + queue_s
+        return with_time_limits(
+            self._server, first_token_s=first_token_s, gap_s=self.settings.gap_timeout_s, total_s=total_s
         )
-        self._unmetered = with_throttle(limited, Throttle(settings.parallel))
-        if limits is not None:
-            limited = billable_only(limits(self._throttle))(limited)
-        limited = self._with_latency_reports(limited)
-        limited = with_breaker(with_throttle(limited, self._throttle), self._breaker)
-        self._backend = with_parameters(with_statistics(limited, self.statistics), settings)
+
+    def _limited(self, throttle: Throttle, queue_s: float) -> Backend:
+        timed = self._timed(queue_s)
+        return timed if self._limits is None else billable_only(self._limits(throttle))(timed)
+
+    def _send_at_tier(self, call: Call) -> Awaitable[Answer]:
+        """Give each service tier its own throttle, circuit breaker and timeouts, so that it stalls no other."""
+        if self._is_self_hosted or (tier := call.tier) not in _SEPARATE_TIERS:
+            return self._standard(call)
+        if (key := (tier, call.has_fallback)) not in self._tiers:
+            throttle = Throttle(self.parallel)
+            limited = self._limited(throttle, FLEX_QUEUE_S if tier == "flex" else 0.0)
+            self._tiers[key] = with_breaker(with_throttle(limited, throttle))
+        return self._tiers[key](call)
 
     def _with_latency_reports(self, backend: Backend) -> Backend:
         """Report each successful request's concurrency, duration and tokens to `on_answered`."""
@@ -146,6 +163,7 @@ class Endpoint:
     def try_again(self) -> bool:
         """Clear the cooldown, circuit breaker and rejection. Return whether any was active."""
         found = self._throttle.clear_cooldown(), self._breaker.reset(), self.statistics.clear_unusable()
+        self._tiers.clear()
         return any(found)
 
     def offer(self) -> Offer:

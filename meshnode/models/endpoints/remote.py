@@ -15,8 +15,9 @@ from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, Unreac
 from meshnode.mesh import Mesh, Request
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
-from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
+from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage, with_changes
 from meshnode.models.responses.sources import Pump
+from meshnode.models.responses.usage_types import FLEX_QUEUE_S
 from meshnode.models.routing.advertisements import Offer
 from meshnode.models.routing.stored_responses import HoldsResponse
 from meshnode.programs.tasks.model_requests import clock_stopped
@@ -137,7 +138,7 @@ class RemoteEndpoint:
             raise InvalidInput("Ollama's API reaches only self-hosted models, on nodes of this release or a later one")
         if not self.is_use_noted:
             self._on_use(self)
-        flow = flow_of(call)
+        flow, call = flow_of(call), with_changes(call, original_body=b"") if call.original_body else call
         if not self._window.try_enter(flow):
             with clock_stopped(call.origin.mark):
                 await self._window.wait(flow)
@@ -164,7 +165,7 @@ class RemoteEndpoint:
             return False
 
     def _timeout_s(self, call: Call) -> float:
-        return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S
+        return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S + FLEX_QUEUE_S * (call.tier == "flex")
 
     async def _whole(self, call: Call) -> Answer:
         part = await self._mesh.request(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))

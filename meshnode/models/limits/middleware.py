@@ -27,7 +27,7 @@ from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.middleware.throttle import Throttle
-from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.request_types import Answer, Backend, Call, Usage, UsageDetails
 from meshnode.models.responses.upstream_errors import SHOULD_RETRY
 from meshnode.models.responses.verdicts import UNLISTED_MODEL
 from meshnode.programs.tasks.model_requests import clock_stopped
@@ -328,7 +328,8 @@ class _LimitedBackend:
                 self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
         self._spending.record(self._name, call.origin, counted, cost, is_confirmed=not usage.estimated)
         self._release(admission, self._estimator.counted(counted), cost or 0)
-        usage.money, usage.details = cost, None
+        written, tier = (0, "") if usage.details is None else (usage.details.written, usage.details.tier)
+        usage.money, usage.details = cost, UsageDetails(written, tier=tier) if written or tier else None
 
     def _unreported_cost(self, admission: _Admission, partial: Usage) -> int:
         """Estimate the cost without final usage: reported input plus the longest output, at most the reservation."""

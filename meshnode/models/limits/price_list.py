@@ -30,8 +30,17 @@ _PROPRIETARY = ("openai", "anthropic", "google", "x-ai")
 _OPEN_WEIGHTS = re.compile(r"gpt-oss|gemma|llama|qwen|deepseek|mistral|glm|kimi|minimax", re.I)
 _PREFIXES = {"gemini": "google", "vertex_ai": "google", "bedrock": "aws", "xai": "x-ai", "together_ai": "together"}
 _HUGGING_FACE = "https://router.huggingface.co/v1"
-#: Gemini's service tiers, for models that the list has no rates for.
-_GEMINI_TIERS = {"flex": 0.5, "priority": 1.8}
+#: The price of a service tier without listed rates, relative to the standard one: the highest that is known for it.
+_TIER_FACTORS = {"": 1.0, "flex": 1.0, "batch": 1.0, "priority": 2.5}
+_PROVIDER_TIER_FACTORS = {
+    ("google", "flex"): 0.5, ("google", "priority"): 1.8, ("openai", "fast"): 2.5, ("anthropic", "priority"): 1.0,
+}  # fmt: skip
+_HIGHEST_TIER_FACTOR = 6.0
+
+
+def unlisted_tier_factor(provider: str, tier: str) -> float:
+    """Return the multiple of the standard rates to charge for a tier that has no listed ones."""
+    return _PROVIDER_TIER_FACTORS.get((provider, tier)) or _TIER_FACTORS.get(tier, _HIGHEST_TIER_FACTOR)
 
 
 class ListedModel(NamedTuple):
@@ -44,8 +53,10 @@ class ListedModel(NamedTuple):
         """Return the rates of a service tier at a Unix time."""
         at = datetime.fromtimestamp(at_s, UTC)
         listed = self.info.get_prices(at, {"service_tier": tier, "speed": tier} if tier else None)
-        is_missing = self.provider == "google" and listed == self.info.get_prices(at)
-        factor = _GEMINI_TIERS.get(tier, 1.0) if is_missing else 1.0
+        standard, factor = vars(self.info.get_prices(at)), unlisted_tier_factor(self.provider, tier)
+        if factor < 1 and vars(listed) == standard:  # Gemini's flex rates are those of its batches
+            listed = self.info.get_prices(at, {"processing": "batch"})
+        unlisted = {unit for unit, price in vars(listed).items() if price is standard.get(unit)}
         steps = {
             unit: {0: getattr(price, "base", price)} | {one.start: one.price for one in getattr(price, "tiers", ())}
             for unit, price in vars(listed).items()
@@ -54,7 +65,8 @@ class ListedModel(NamedTuple):
 
         def rate(unit: str, above: int) -> float:
             price = steps[unit][max(start for start in steps[unit] if start <= above)]
-            return float(price) * (factor if unit.endswith("_mtok") else 1.0)
+            is_scaled = unit in unlisted and unit.endswith("_mtok") and (factor > 1 or "cache" not in unit)
+            return float(price) * (factor if is_scaled else 1.0)
 
         starts = sorted({0}.union(*steps.values()), reverse=True)
         return [(above, {unit: rate(unit, above) for unit in steps}) for above in starts]

@@ -7,6 +7,7 @@ would take longer than the rest of the request path.
 from __future__ import annotations
 
 import math
+import re
 import time
 
 from msgspec.structs import replace
@@ -14,15 +15,17 @@ from msgspec.structs import replace
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.vendors import vendor_of
-from meshnode.models.limits.price_list import ListedModel, Rates, RateTable, find_listed
+from meshnode.models.limits.price_list import ListedModel, Rates, RateTable, find_listed, unlisted_tier_factor
 from meshnode.models.request_types import Usage, UsageDetails
 from meshnode.usage import Use
 
 _PER_TOKEN = NANO / 1_000_000  # converts dollars per million tokens to nanodollars per token
 _INPUT, _OUTPUT, _READ = "input_mtok", "output_mtok", "cache_read_mtok"
 _WRITE, _WRITE_1H = "cache_write_mtok", "cache_write_1h_mtok"
-#: Cache writes of an unlisted model, relative to its input price.
-_WRITE_FACTORS = {_WRITE: 1.25, _WRITE_1H: 2.0}
+_WRITE_12H = "cache_write_12h_mtok"
+#: Cache writes without a listed price, relative to the input price. Earlier models of the list charge nothing extra.
+_WRITE_FACTORS = {_WRITE: 1.25, _WRITE_1H: 2.0, _WRITE_12H: 2.5}
+_CHARGES_WRITES = re.compile(r"claude|gpt-(?:5\.[6-9]|[6-9])")
 _US_ONLY_FACTOR = 1.1  # Anthropic's `inference_geo = "us"`
 _MAX_TIERS = 16
 _NO_DETAILS = UsageDetails()
@@ -46,6 +49,11 @@ class Price:
     def output(self) -> float:
         """The standard price of a million output tokens in dollars."""
         return self.rates("", 0)[_OUTPUT]
+
+    @property
+    def charges_writes(self) -> bool:
+        """Whether cache writes cost extra even if no rate is listed for them."""
+        return self.listed is None or _CHARGES_WRITES.search(self.listed.info.id) is not None
 
     def of(self, usage: Usage) -> int:
         """Return the cost of this usage in nanodollars."""
@@ -104,14 +112,14 @@ class Price:
                 short = table[-1][1].items()
                 configured |= {name: rate / standard[unit] * price for name, rate in short if name.startswith(related)}
             elif price is not None:
-                configured[unit] = price
+                configured[unit] = price * unlisted_tier_factor("", tier)
         for _, rates in table:
             rates.update(configured)
             base = rates.setdefault(_INPUT, rates.get(_OUTPUT, 0.0))
             rates.setdefault(_OUTPUT, base)
             rates.setdefault(_READ, base)
             for unit, factor in _WRITE_FACTORS.items():
-                rates.setdefault(unit, base * factor if self.listed is None else rates.get(_WRITE, base))
+                rates.setdefault(unit, base * factor if self.charges_writes else rates.get(_WRITE, base))
         return table
 
 
@@ -120,6 +128,7 @@ def _token_surcharges(rates: Rates, details: UsageDetails, uncached: int) -> flo
     written = min(details.written, uncached)
     cost = written * (rates[_WRITE] - rates[_INPUT])
     cost += min(details.written_1h, written) * (rates[_WRITE_1H] - rates[_WRITE])
+    cost += min(details.written_12h, written) * (rates[_WRITE_12H] - rates[_WRITE])
     for name, tokens in details.media.items():
         side, _, modality = name.partition("_")
         unit, plain = (f"cache_{modality}_read_mtok", _READ) if side == "cached" else (f"{name}_mtok", f"{side}_mtok")

@@ -50,6 +50,7 @@ class RequestProfile(msgspec.Struct):
     previous_response: str = ""
     cache_prefix: int | None = None  # identifies the start of a prompt that has `cache_control`
     caches_for_an_hour: bool = False
+    caches_for_12_hours: bool = False
 
 
 class _Tool(msgspec.Struct):
@@ -75,7 +76,6 @@ class _Fields(msgspec.Struct):
     max_output_tokens: int | None = None
     n: int | None = None
     best_of: int | None = None
-    service_tier: str | None = None
     speed: str | None = None
     inference_geo: str | None = None
     background: bool | None = None
@@ -116,7 +116,7 @@ def profile_of(call: Call) -> RequestProfile:
     profile.choices = min(max(1, fields.n or 1, fields.best_of or 1, candidates), 1 << 10)
     if isinstance(fields.prompt, list) and fields.prompt and not isinstance(fields.prompt[0], int):
         profile.choices *= len(fields.prompt)  # a batch of text completions
-    profile.tier = "fast" if fields.speed == "fast" else fields.service_tier or ""
+    profile.tier = "fast" if fields.speed == "fast" else call.tier
     profile.us_only = fields.inference_geo == "us"
     profile.has_tools = bool(fields.tools)
     profile.has_audio_output = bool(fields.audio)
@@ -134,6 +134,7 @@ def profile_of(call: Call) -> RequestProfile:
         starts = (memoryview(part)[:_PREFIX_BYTES] for part in parts)
         profile.cache_prefix = hash(b"".join(starts)[:_PREFIX_BYTES])
         profile.caches_for_an_hour = b'"1h"' in body
+    profile.caches_for_12_hours = ("prompt_cache_options" in call.fields or has_types) and b'"12h"' in body
     return profile
 
 

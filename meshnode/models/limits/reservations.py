@@ -98,8 +98,9 @@ class Reservations:
         details = UsageDetails(
             written=prompt if self._caches_implicitly or profile.cache_prefix is not None else 0,
             written_1h=prompt if profile.caches_for_an_hour else 0,
+            written_12h=prompt if profile.caches_for_12_hours else 0,
             media={"output_audio": output} if profile.has_audio_output else {},
-            tier="" if profile.tier in ("flex", "auto") else profile.tier,  # a discount is not guaranteed
+            tier="" if profile.tier == "flex" else profile.tier,  # a discount is not guaranteed
             us_only=profile.us_only,
         )
         return self._price.of(Usage(prompt, output, details=details))

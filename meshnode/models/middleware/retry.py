@@ -106,7 +106,7 @@ async def request_with_retry(
         outage_ends = None if reached else outage_ends or loop.time() + policy.outage_s
         wait_s = min(filter(None, (one.retry_after_s for one in waiting)), default=None)
         pause_s = _pause_s(policy, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)
-        if loop.time() + pause_s > min(deadline, outage_ends or deadline):
+        if call.has_fallback or loop.time() + pause_s > min(deadline, outage_ends or deadline):
             if not waiting:
                 reason = absence() or f"no node offers the model {call.model!r} any more"
                 raise Unreachable(f"{reason}{format_retry_time(loop.time() - began)}")

@@ -84,7 +84,8 @@ def key_of(call: Call, upstream: bytes) -> bytes:
     kind = f"{call.form} {call.stream}".encode()
     if call.form == "responses":  # a stored response belongs to one user
         kind += repr(call.origin.user).encode()
-    for part in (call.model.encode(), upstream, kind, call.body, _encode(sorted(call.headers.items()))):
+    body = call.original_body or call.body
+    for part in (call.model.encode(), upstream, kind, body, _encode(sorted(call.headers.items()))):
         digest.update(len(part).to_bytes(8, "big"))
         digest.update(part)
     return digest.digest()
@@ -191,7 +192,7 @@ def with_sharing(
         # A request that demands a fresh response joins no other.
         key = (
             cache_key
-            + _encode(flow_of(call))
+            + _encode((flow_of(call), call.has_fallback))
             + (call.cache_control.encode() if _max_age_s(directives) else os.urandom(16))
         )
         flight = flights.get(key)

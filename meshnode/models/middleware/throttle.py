@@ -223,7 +223,7 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
             raise
         if answer.status < 400:
             throttle.record_success()
-        elif verdict_of(answer) is Verdict.BUSY and may_retry_here(answer, Verdict.BUSY):
+        elif verdict_of(answer) is Verdict.BUSY and may_retry_here(answer, Verdict.BUSY) and not call.has_fallback:
             wait_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000
             throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
         answer.when_read(lambda _, __: throttle.leave(flow))

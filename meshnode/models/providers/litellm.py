@@ -20,6 +20,7 @@ from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.http_responses import buffered_response, includes_usage, streamed_response
 from meshnode.models.request_types import Answer, Call, Form
+from meshnode.models.responses.usage_types import FLEX_QUEUE_S
 from meshnode.models.translation.content import address_of, file_url, messages_of, parts_of, without
 from meshnode.models.translation.failures import generation_failed, reading_request
 from meshnode.models.translation.fields import CHAT_TO_LITELLM, unsupported
@@ -64,6 +65,9 @@ class LiteLLM:
     async def _send(self, call: Call) -> UpstreamResponse:
         mark_reached(a_model=False)
         arguments = _arguments(call) | self._options
+        arguments["timeout"] += FLEX_QUEUE_S * (call.tier == "flex")
+        if not call.tier:  # LiteLLM rejects the field for vendors without tiers
+            arguments.pop("service_tier", None)
         if self._library is None:
             self._library = await asyncio.to_thread(_import_litellm)
         send = self._library.aembedding if call.form == "embeddings" else self._library.acompletion

@@ -24,7 +24,7 @@ from meshnode.errors import RemoteError
 from meshnode.models.http_client.responses import AWS_EVENTS, EVENTS
 from meshnode.models.responses.sources import ByteStream
 from meshnode.models.responses.token_usage import UsageCounter, count_of
-from meshnode.models.responses.usage_types import Usage, UsageDetails
+from meshnode.models.responses.usage_types import Usage, UsageDetails, tier_named
 
 _PROMPT = (
     "inputTokens", "inputTokenCount", "inputTextTokenCount", "input_tokens", "total_input_tokens", "prompt_eval_count",
@@ -74,7 +74,9 @@ def usage_of(payloads: list[dict[str, Any]], headers: Mapping[str, str]) -> Usag
         if prompt or completion:
             read, written = count_of(counters, *_CACHE_READ), count_of(counters, *_CACHE_WRITE)
             completion += count_of(counters, "total_thought_tokens")
-            return Usage(prompt + read + written, completion, read, details=UsageDetails(written) if written else None)
+            tier = tier_named(next((one["serviceTier"] for one in payloads if "serviceTier" in one), None))
+            details = UsageDetails(written, tier=tier) if written or tier else None
+            return Usage(prompt + read + written, completion, read, details=details)
     return counter.usage
 
 

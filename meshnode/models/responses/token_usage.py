@@ -20,11 +20,10 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import data_of
 from meshnode.models.responses.stream import EventFilter
-from meshnode.models.responses.usage_types import Usage, UsageDetails
+from meshnode.models.responses.usage_types import Usage, UsageDetails, tier_named
 
 _NUMBER = int | float
 _MAX_COUNT = 1 << 32
-_STANDARD_TIERS = ("default", "standard", "auto", "on_demand")
 _NO_DETAILS = UsageDetails()
 _MODALITIES = ("audio", "image", "video")
 _PLAIN_COUNTERS = frozenset({"prompt_tokens", "completion_tokens", "total_tokens"})
@@ -79,11 +78,6 @@ def count_of(counters: dict[str, Any], *names: str) -> int:
     return 0
 
 
-def _tier(name: Any) -> str:
-    tier = name.lower().removeprefix("on_demand_") if isinstance(name, str) else ""
-    return "" if tier in _STANDARD_TIERS else tier
-
-
 def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
     """Parse usage in OpenAI's or Anthropic's format. Return None if it is empty or not final."""
     if not counters or payload.status in ("queued", "in_progress"):
@@ -103,11 +97,13 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
         or count_of(counters, "prompt_cache_hit_tokens", "num_cached_tokens", "cached_tokens")
     )
     lifetimes = _object(counters.get("cache_creation") or inputs.get("cache_creation_token_details"))
+    tier = "fast" if counters.get("speed") == "fast" else payload.service_tier or counters.get("service_tier")
     details = UsageDetails(
         written=written or count_of(inputs, "cache_write_tokens", "cache_creation_tokens"),
         written_1h=count_of(lifetimes, "ephemeral_1h_input_tokens"),
+        written_12h=count_of(_object(inputs.get("cache_write_tokens_details")), "ttl_12h_tokens"),
         web_searches=count_of(_object(counters.get("server_tool_use")), "web_search_requests"),
-        tier="fast" if counters.get("speed") == "fast" else _tier(payload.service_tier or counters.get("service_tier")),
+        tier=tier_named(tier),
         us_only=counters.get("inference_geo") == "us",
     )
     for side, counts in (("input", inputs), ("output", outputs)):
@@ -157,7 +153,7 @@ def _gemini_usage(counters: dict[str, Any], searches: int) -> Usage | None:
     if not (prompt or completion):
         return None
     details = UsageDetails(
-        web_searches=searches, tier=_tier(counters.get("serviceTier") or counters.get("trafficType"))
+        web_searches=searches, tier=tier_named(counters.get("serviceTier") or counters.get("trafficType"))
     )
     for side, field in (("input", "prompt"), ("cached", "cache"), ("output", "candidates")):
         for one in _objects(counters.get(f"{field}TokensDetails")):

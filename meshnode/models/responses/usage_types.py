@@ -4,6 +4,17 @@ from __future__ import annotations
 
 import msgspec
 
+FLEX_QUEUE_S = 900.0  # how long vendors may queue a request at the flex tier
+#: Tiers that cost no more than the standard one, or whose capacity is paid for in advance.
+_STANDARD_TIERS = ("default", "standard", "standard_only", "auto", "on_demand", "scale", "reserved")
+
+
+def tier_named(name: object) -> str:
+    """Normalize any vendor's name for a service tier. The standard tier is the empty string."""
+    name = name.get("type") if isinstance(name, dict) else name  # Bedrock's
+    tier = name.lower().removeprefix("on_demand_").removeprefix("service_tier_") if isinstance(name, str) else ""
+    return "" if tier in _STANDARD_TIERS or tier.endswith(("unspecified", "throughput")) else tier
+
 
 class UsageDetails(msgspec.Struct, omit_defaults=True):
     """The properties of a response, other than token totals, that affect its price."""
@@ -19,13 +30,14 @@ class UsageDetails(msgspec.Struct, omit_defaults=True):
     steps: list[tuple[str, Usage]] = []  # inference outside the totals, with its model if that differs
     response_id: str = ""
     model: str = ""  # the listed model that responded, if the request named an alias
+    written_12h: int = 0  # the part of `written` that is cached for 12 hours
 
 
 class Usage(msgspec.Struct, array_like=True):
     """Token usage reported by the server. cached: the part of `prompt` served from its prompt cache.
 
     estimated: the response ended before usage was reported, so tokens were counted in transit. money: the cost in
-    nanodollars, or None if unknown. details: only set until the serving node has priced the response.
+    nanodollars, or None if unknown. details: only `written` and `tier` remain once the response is priced.
     """
 
     prompt: int = 0

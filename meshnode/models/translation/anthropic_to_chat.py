@@ -40,6 +40,8 @@ def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
         payload["max_completion_tokens"] = body["max_tokens"]
     if body.get("stream"):
         payload["stream_options"] = {"include_usage": True}
+    if (tier := body.get("service_tier")) not in (None, "auto"):
+        payload["service_tier"] = "default" if tier == "standard_only" else tier
     if stop := body.get("stop_sequences"):
         payload["stop"] = stop
     if tools := body.get("tools"):

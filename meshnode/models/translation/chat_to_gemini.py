@@ -74,6 +74,8 @@ def to_gemini(body: Mapping[str, Any], model: str) -> dict[str, Any]:
         payload["systemInstruction"] = {"parts": [{"text": text_of(system)}]}
     if config := _config(body, model):
         payload["generationConfig"] = config | payload.get("generationConfig", {})
+    if (tier := body.get("service_tier")) in ("flex", "priority", "fast"):
+        payload["serviceTier"] = "flex" if tier == "flex" else "priority"
     tools, choice = offered_tools(body)
     if tools:
         payload["tools"] = [{"functionDeclarations": [_tool(tool) for tool in tools]}]

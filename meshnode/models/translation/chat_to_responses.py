@@ -76,7 +76,8 @@ def _tool(function: Mapping[str, Any]) -> dict[str, Any]:
 def _items(message: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     parts, role = message_parts(message), message["role"]
     is_text = all(part["type"] == "text" for part in parts)
-    content = text_of(parts) if is_text else [_part(part) for part in parts]
+    is_text &= role == "assistant" or not any("prompt_cache_breakpoint" in part for part in parts)
+    content = text_of(parts) if is_text else [_part(part) | only(part, "prompt_cache_breakpoint") for part in parts]
     if role == "tool":
         yield {"type": "function_call_output", "call_id": message["tool_call_id"], "output": content}
         return

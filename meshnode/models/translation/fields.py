@@ -49,19 +49,19 @@ _CHAT = (
     "thinking "
 )
 _CACHE_HINTS = "prompt_cache_key prompt_cache_options prompt_cache_retention "
-_CHAT_HINTS = _CACHE_HINTS + "metadata prediction service_tier store verbosity "
+_CHAT_HINTS = _CACHE_HINTS + "metadata prediction store verbosity "
 _CHAT_REJECTED = "audio function_call functions logit_bias modalities moderation web_search_options "
 
 CHAT_TO_ANTHROPIC = FieldPolicy(
     copied="model stream temperature top_p top_k cache_control",
     translated=_CHAT + "parallel_tool_calls user safety_identifier",
-    ignored=_CHAT_HINTS + "frequency_penalty presence_penalty seed",
+    ignored=_CHAT_HINTS + "frequency_penalty presence_penalty seed service_tier",
     rejected=_CHAT_REJECTED + "logprobs n top_logprobs",
 )
 CHAT_TO_GEMINI = FieldPolicy(
     copied="",
     translated=_CHAT + "model stream temperature top_p top_k n seed frequency_penalty presence_penalty logprobs "
-    "top_logprobs parallel_tool_calls",
+    "top_logprobs parallel_tool_calls service_tier",
     ignored=_CHAT_HINTS + "cache_control safety_identifier user",
     rejected=_CHAT_REJECTED,
 )
@@ -74,8 +74,8 @@ CHAT_TO_RESPONSES = FieldPolicy(
 )
 MESSAGES_TO_CHAT = FieldPolicy(
     copied="model stream temperature top_p top_k thinking cache_control",
-    translated="messages system max_tokens stop_sequences tools tool_choice output_config output_format",
-    ignored="context_management diagnostics metadata service_tier speed",
+    translated="messages system max_tokens stop_sequences tools tool_choice output_config output_format service_tier",
+    ignored="context_management diagnostics metadata speed",
     rejected="compaction container fallbacks inference_geo mcp_servers resumption thread",
 )
 RESPONSES_TO_CHAT = FieldPolicy(
@@ -89,7 +89,7 @@ RESPONSES_TO_CHAT = FieldPolicy(
 CHAT_TO_LITELLM = FieldPolicy(
     copied="messages max_tokens max_completion_tokens stop temperature top_p top_k n seed frequency_penalty "
     "presence_penalty logit_bias logprobs top_logprobs tools tool_choice parallel_tool_calls response_format "
-    "reasoning_effort thinking input dimensions encoding_format",
+    "reasoning_effort thinking service_tier input dimensions encoding_format",
     translated="model stream stream_options",
     ignored=_CHAT_HINTS + "cache_control safety_identifier user",
     rejected="audio function_call functions modalities moderation web_search_options",
