@@ -13,6 +13,7 @@
     unstored      files that stay on the host       recovery     stores those of an interrupted attempt
     startup       code that runs inside the job     evaluations  the DSPy scores that it reports
     replay        the gateway that records          notebooks    runs a notebook, with `run_notebook`
+    economy       claims the vendors' discounts     receipt      what that has saved
 
 Ownership, fencing and copies are those of `meshnode.detached`. A job's rows are its recorded model responses.
 """

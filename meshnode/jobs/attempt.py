@@ -10,6 +10,7 @@ import msgspec
 
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
+from meshnode.jobs.receipt import Receipt
 from meshnode.jobs.terms import JobTerms
 
 
@@ -19,6 +20,7 @@ class Attempt:
 
     number: counts from 1. secrets: the submitter's variables, by name. folders: those whose paths differ between
     attempts, by name. notes: a private folder for the gateway to create. exact_replay: see `JobOptions`.
+    flex_for_s: how long it may still wait for flex tiers; None without economy mode. receipt: the job's, to add to.
     """
 
     run_id: str
@@ -35,6 +37,8 @@ class Attempt:
     notes: Path | None = None
     exact_replay: bool = False
     terms: JobTerms = field(default_factory=JobTerms)
+    flex_for_s: float | None = None
+    receipt: Receipt = field(default_factory=Receipt)
 
 
 class ReplayReport(msgspec.Struct):

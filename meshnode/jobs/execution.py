@@ -152,6 +152,7 @@ class Execution:
         self._state = JobState(
             attempts=before.attempts + 1, host=self._site.name, seconds=before.seconds, log_bytes=before.log_bytes
         )
+        self._state.receipt = before.receipt
         stored = await self._writer.store.call(lambda store: store.load_checkpoint(self._run_id))
         self._evaluations = EvaluationFile(stored)
         self._verdict = JobVerdict(before)
@@ -199,6 +200,8 @@ class Execution:
                 notes=self._workspace.root / "replay",
                 exact_replay=spec.exact_replay,
                 terms=await stored_terms(self._writer.store, self._run_id),
+                flex_for_s=spec.economy_for_s and spec.economy_for_s - self._state.seconds,
+                receipt=self._state.receipt,
             )
             gateway = self._gateway = await stack.enter_async_context(
                 open_attempt_gateway(site.models, site.mesh, attempt)
@@ -405,7 +408,8 @@ class Execution:
         run = await self._writer.store.call(lambda store: store.load_run(self._run_id))
         seconds = round(self._state.seconds, 1)
         summary = {"exit_code": self._state.exit_code, "seconds": seconds, "responses": self._live.done}
-        summary = (run_by_us() if outcome == "running" else summary) | self._evaluations.summary
+        shown = {"receipt": msgspec.to_builtins(self._state.receipt)} if self._state.receipt.responses else {}
+        summary = (run_by_us() if outcome == "running" else summary | shown) | self._evaluations.summary
         return Delta(replace(run, state=outcome, summary=summary))
 
     async def _store(self, delta: Delta | None = None) -> None:

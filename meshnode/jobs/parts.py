@@ -11,6 +11,7 @@ import msgspec
 
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.jobs.attempt import AttemptProgress, JobTotals, ReplayReport
+from meshnode.jobs.receipt import Receipt
 from meshnode.storage.copies import Part
 
 KIND = JOB
@@ -32,7 +33,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The fixed description of a job.
 
     command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
-    secrets: their names.
+    secrets: their names. economy_for_s: None without economy mode.
     """
 
     command: list[str]
@@ -47,6 +48,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float | None = None
     restart: Restart = "always"
     exact_replay: bool = False
+    economy_for_s: float | None = None
 
 
 class JobState(msgspec.Struct, kw_only=True):
@@ -68,6 +70,7 @@ class JobState(msgspec.Struct, kw_only=True):
     replay: ReplayReport = msgspec.field(default_factory=ReplayReport)
     totals: JobTotals = msgspec.field(default_factory=JobTotals)
     progress: AttemptProgress = msgspec.field(default_factory=AttemptProgress)
+    receipt: Receipt = msgspec.field(default_factory=Receipt)
 
 
 def json_part(number: int, value: object) -> Part:

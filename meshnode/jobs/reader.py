@@ -15,6 +15,7 @@ from meshnode.jobs import parts
 from meshnode.jobs.attempt import JobTotals, ReplayReport
 from meshnode.jobs.log import PAGE_BYTES, Page, first_stored, part_of_page
 from meshnode.jobs.parts import JobSpec, JobState
+from meshnode.jobs.receipt import Receipt
 from meshnode.jobs.result_list import ResultList, StoredFile, UnstoredFiles, load_results, read_contents
 from meshnode.jobs.terms import read_prices
 from meshnode.shipping.project import Project
@@ -38,7 +39,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
 
     files: of all attempts. unstored: the files that are not among them, and where they are.
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
-    warning: a reason to doubt its budget or result, if there is one. totals: of all attempts.
+    warning: a reason to doubt its budget or result, if there is one. totals, receipt: of all attempts.
     """
 
     run: str
@@ -52,6 +53,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     unstored: list[UnstoredFiles] = []
     warning: str = ""
     totals: JobTotals = msgspec.field(default_factory=JobTotals)
+    receipt: Receipt = msgspec.field(default_factory=Receipt)
 
 
 class LogText(msgspec.Struct, frozen=True):
@@ -112,6 +114,7 @@ class JobReader:
             seconds=state.seconds,
             replay=state.replay,
             totals=state.totals,
+            receipt=state.receipt,
             files=_describe(results.files),
             unstored=results.unstored,
         )

@@ -28,6 +28,7 @@ from meshnode.shipping.project import Project, scan_project
 from meshnode.shipping.secret_files import TEMPLATES
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
+ECONOMY_FOR_S = 8 * 3600.0
 _SCRIPTS = (".py", ".ipynb")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _UNDECODED = re.compile(r"[\ud800-\udfff]")  # how Python represents such bytes
@@ -47,6 +48,8 @@ class JobOptions(TypedDict, total=False):
     direct: servers, as HOST or HOST:PORT, whose requests bypass the gateway, and so the budget and replay.
     keep: files, folders or patterns that a restarted script gets back.
     exact_replay: replay no response to a request that had another time, random code or job folder.
+    economy: claim the vendors' discounts for flex tiers and cached prompts. economy_for_s: the running time after
+    which the job stops waiting for flex, 8 hours by default; it implies `economy`.
     """
 
     name: str | None
@@ -62,6 +65,8 @@ class JobOptions(TypedDict, total=False):
     restart: Restart
     reuse: str | None
     exact_replay: bool
+    economy: bool
+    economy_for_s: float | None
     notify: str | None
     by: str | None
 
@@ -84,6 +89,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     restart: Restart = "always"
     reuse: str | None = None
     exact_replay: bool = False
+    economy: bool = False
+    economy_for_s: float | None = None
     notify: str | None = None
     by: str | None = None
 
@@ -104,7 +111,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def spec(self, seed: int) -> JobSpec:
         """Return the stored description, which has each option that `JobSpec` names."""
         derived = {"script": self.script, "seed": seed, "secrets": sorted(self.secrets)}
-        return msgspec.convert(msgspec.structs.asdict(self) | derived, JobSpec)
+        economy = {"economy_for_s": self.economy_for_s or (ECONOMY_FOR_S if self.economy else None)}
+        return msgspec.convert(msgspec.structs.asdict(self) | derived | economy, JobSpec)
 
     def check(self) -> None:
         """Raise InvalidInput or TooLarge unless the job can run."""
@@ -120,8 +128,9 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if self.budget_usd is not None:
             budget_limit("", self.budget_usd)
         checked_prices(self.prices)
-        if self.timeout_s is not None and not 0 < self.timeout_s < math.inf:
-            raise InvalidInput(f"timeout_s must be a number of seconds above 0, got {self.timeout_s}")
+        for name, seconds in (("timeout_s", self.timeout_s), ("economy_for_s", self.economy_for_s)):
+            if seconds is not None and not 0 < seconds < math.inf:
+                raise InvalidInput(f"{name} must be a number of seconds above 0, got {seconds}")
         if invalid := [one for one in self.direct if not _HOST.fullmatch(one)]:
             raise InvalidInput(f"{invalid[0]!r} is not a server for --direct; give HOST or HOST:PORT, without a path")
         KeptFiles(self.keep)

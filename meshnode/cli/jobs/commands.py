@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 @click.option("--keep", metavar="PATH", multiple=True, help="Restore this file or folder when the job restarts.")
 @click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job instead of paying for them.")
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times, random ids and paths match too.")
+@click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
+@click.option("--economy-for", metavar="DURATION", help="Like --economy, but stop waiting after this long. [8h]")
 @notify_option
 @click.option("--folder", metavar="DIR", type=FILE, help="The folder to ship and run in. [.]")
 @click.option("--here", is_flag=True, help="Run the job in the foreground on this machine. No mesh is needed.")
@@ -92,12 +94,13 @@ def submit(
 
     if node.no_mesh and not here:
         raise click.BadParameter("needs a job on this machine; add --here", param_hint="--no-mesh")
-    timeout = given.pop("timeout")
+    timeout, economy_for = given.pop("timeout"), given.pop("economy_for")
     options = given | {
         "tags": pairs_of(given["tags"], "--tag", "gpu=yes"),
         "env": pairs_of(given["env"], "--env", "LOG_LEVEL=debug"),
         "stdin": "".join(f"{line}\n" for line in given["stdin"]),
         "timeout_s": None if timeout is None else seconds_of(timeout, "--timeout"),
+        "economy_for_s": None if economy_for is None else seconds_of(economy_for, "--economy-for"),
         "by": user_at_host(),
     }
     known = local_secrets(node, dry_run=True)
@@ -204,6 +207,7 @@ def _report(packed: Package, *, shows_log: bool) -> None:
         "--price",
         "--secret",
         "--reuse",
+        "--economy",
         "--here",
     }
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):

@@ -21,6 +21,7 @@ from meshnode.cli.connection.reconnection import pause_before_retry
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError
+from meshnode.jobs.receipt import economy_hint, receipt_pairs
 
 POLL_S = 0.1
 STATUS_S = 1.0
@@ -135,6 +136,8 @@ def finish_job(
     if (difference := result["replay"].get("difference")) and not as_json:
         for line in f"warning: {difference}".split("\n"):
             print_status(line)
+    if not as_json and (hint := economy_hint(result.get("receipt", {}))):
+        print_status(hint)
     if result["status"] != "done":
         reason = f": {result['reason']}" if result["reason"] else ""
         print_status(f"error: job {result['run']} {result['status']}{reason}{'; ' if advice else ''}{advice}")
@@ -160,6 +163,7 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         else None,
         "held": f"{held_s:,.0f} s, waiting out outages" if (held_s := totals.get("held_s", 0)) >= 1 else None,
         "spent": None if result["spent_usd"] is None else dollars(result["spent_usd"]),
+        **receipt_pairs(result.get("receipt", {})),
         "paid again": f"up to {dollars(again)}" if (again := totals.get("paid_again_usd")) else None,
     }
     print_pairs({name: value for name, value in pairs.items() if value is not None})

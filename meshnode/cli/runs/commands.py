@@ -245,6 +245,7 @@ def _print(
     from meshnode.cli.runs.rows import format_spend, score_pairs
     from meshnode.evaluation.conditions import labeled, mixed
     from meshnode.evaluation.pinning import PINNED
+    from meshnode.jobs.receipt import receipt_pairs
     from meshnode.runs import title_of
     from meshnode.storage.pruning import AUTOSAVED
     from meshnode.storage.run_liveness import MESH_STATUS, run_status
@@ -278,6 +279,7 @@ def _print(
             **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
             **(held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}),
             **shown,
+            **receipt_pairs(summary.get("receipt", {})),
             **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }
     )

@@ -17,6 +17,7 @@ from meshnode.core.config.vendors import vendor_of
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import Closed, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, ReplayReport, RequestCounts
+from meshnode.jobs.economy.mode import Economy
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.journal import Journal
@@ -78,9 +79,11 @@ class AttemptGateway:
         self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
-        self._sender = Sender(models, variables, self._interruption, self._may_spend)
+        economy = Economy(attempt.flex_for_s, attempt.receipt, self._upstreams_of, self._interruption.is_stopping)
+        self._sender = Sender(models, variables, self._interruption, self._may_spend, economy)
         listener = Listener(self._respond, models, variables, self._sender.offered, self._count_failure)
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
+        self.environment |= economy.environment
         self.report = ReplayReport(recorded=len(journal))
         self.counts, self.hide = RequestCounts(), self._codec.hide
         self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, claim_s=CLAIM_S)
@@ -160,6 +163,7 @@ class AttemptGateway:
             await _hold()
         flight = client.flight = self._join(key) or self._start(call, key)
         flight.clients += 1
+        flight.headers = client.headers
         try:
             return await flight.response()
         except asyncio.CancelledError:

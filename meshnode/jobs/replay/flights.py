@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Mapping
 
 from meshnode.core.sse import SseParser
 from meshnode.errors import MeshError
@@ -22,11 +23,12 @@ _LAST = re.compile(
 class Flight:
     """Passes one response to the clients that wait for it, holding back its end until it is recorded.
 
-    clients: how many are connected. failure: the error that is being waited out.
+    clients: how many are connected. failure: the error that is being waited out. headers: the latest client's.
     """
 
     def __init__(self) -> None:
         self.clients = 0
+        self.headers: Mapping[bytes, bytes] = {}
         self.failure: MeshError | None = None
         self._outcome: Answer | MeshError | None = None
         self._stream: Broadcast | None = None

@@ -12,6 +12,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.vendors import vendor_of
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, UnknownMethod
 from meshnode.gateway.error_formats import Refused
+from meshnode.jobs.economy.mode import Economy
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.named_servers import NamedCall, NamedServers
@@ -64,7 +65,9 @@ class Sender:
         variables: JobVariables,
         interruption: Interruption,
         may_spend: Callable[[], Awaitable[bool]],
+        economy: Economy,
     ) -> None:
+        self._economy = economy
         self._may_spend = may_spend
         self._models = models
         self._own_models = models.with_keys(variables.provider_variables)
@@ -161,16 +164,18 @@ class Sender:
 
     async def _send(self, call: Call, flight: Flight) -> Answer | MeshError:
         try:
-            if isinstance(call, NamedCall):
-                response = await self._named_servers.ask(call)
-            else:
-                response = await (self._own_models if self.is_own(call.model) else self._models).ask(call)
+            response = await self._economy.send(call, flight.headers, self._ask)
             if response.status < 400:
                 flight.failure = None
                 await flight.receive(response)
         except MeshError as error:
             return error
         return response
+
+    def _ask(self, call: Call) -> Awaitable[Answer]:
+        if isinstance(call, NamedCall):
+            return self._named_servers.ask(call)
+        return (self._own_models if self.is_own(call.model) else self._models).ask(call)
 
     def _is_known(self, model: str, failure: Answer | MeshError) -> bool:
         """Return whether a model has been available to this job, or its vendor has been and is now gone."""

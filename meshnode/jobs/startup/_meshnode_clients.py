@@ -16,13 +16,16 @@ from urllib.parse import unquote, urlsplit
 
 from _meshnode_hooks import warn, wrap  # type: ignore[import-not-found] # top-level in a job
 from _meshnode_redirect import (  # type: ignore[import-not-found] # top-level in a job
+    ECONOMY_VARIABLE,
     GATEWAY,
+    STATELESS_HEADER,
     UNREACHABLE_HEADER,
     is_candidate,
     redirect,
 )
 
 _MAX_INLINE_CERTIFICATES = 16 << 10  # characters, which must fit into a header
+_ECONOMY_STRAGGLER_S = 3600
 _GRPC_MODEL_HOSTS = ("aiplatform.googleapis.com", "generativelanguage.googleapis.com", "api.x.ai")
 
 
@@ -120,7 +123,7 @@ def _httpx_route(package: Any, kind: str, transport: Any, request: Any) -> tuple
     url, pool = str(request.url), getattr(transport, "_pool", None)
     proxy = getattr(pool, "_proxy_url", None)
     settings = partial(_settings, url, getattr(pool, "_ssl_context", None), proxy and bytes(proxy).decode())
-    moved = redirect(url, request.content, settings)
+    moved = redirect(url, request.content, settings, request.extensions.get("timeout", {}).get("read"))
     if moved is None:
         return transport, request
     headers = request.headers.copy()
@@ -182,7 +185,9 @@ async def _aiohttp(send: Callable[..., Any], session: Any, method: str, str_or_u
     whole = str(url.update_query(options.get("params") or {}).with_user(None))
     context = options.get("ssl") if options.get("ssl") not in (None, True) else session.connector._ssl
     proxy = options.get("proxy") or getattr(session, "_default_proxy", None) or session.trust_env
-    moved = redirect(whole, body, partial(_settings, whole, options.get("verify_ssl") is not False and context, proxy))
+    settings = partial(_settings, whole, options.get("verify_ssl") is not False and context, proxy)
+    limit = options.get("timeout") or session.timeout
+    moved = redirect(whole, body, settings, getattr(limit, "sock_read", None) or getattr(limit, "total", limit))
     if moved is None:
         return await send(session, method, str_or_url, **options)
     pairs = [*(headers.items() if hasattr(headers, "items") else headers), *moved.headers.items()]
@@ -234,7 +239,9 @@ def _urllib3(
         own = known.get("cert_file") and [_path(pool.cert_file), _path(pool.key_file), known.get("key_password")]
         return _settings(whole, context, pool.proxy and pool.proxy.url, authorities, own)
 
-    moved = redirect(whole, content, settings)
+    limit = options.get("timeout")
+    limit = limit if isinstance(limit, (int, float, urllib3.Timeout)) else pool.timeout
+    moved = redirect(whole, content, settings, getattr(limit, "total", None) or getattr(limit, "_read", limit))
     if moved is None:
         return send(pool, method, url, body, headers, *args, **options)
     to = urlsplit(moved.url)
@@ -287,7 +294,9 @@ def _getresponse(getresponse: Callable[..., Any], connection: Any) -> Any:
     head, _, payload = b"".join(pieces).partition(b"\r\n\r\n")
     first, *lines = head.split(b"\r\n")
     body = _dechunked(payload) if b"transfer-encoding: chunked" in head.lower() else payload
-    moved = redirect(url, body, partial(_settings, url, getattr(connection, "_context", None), proxy))
+    moved = redirect(
+        url, body, partial(_settings, url, getattr(connection, "_context", None), proxy), connection.timeout
+    )
     if moved is None:
         connection.send(b"".join(pieces))
         return getresponse(connection)
@@ -332,12 +341,21 @@ def _dspy(send: Callable[..., Any], transport: Any, request: Any) -> Any:
         known = vars(transport)
         context, proxy = known.get("_verify") is not False and None, known.get("_proxy") or known.get("_trust_env")
         authorities = [(known.get("_ca_bundle"), None, None)]
-        moved = redirect(request.url, request.body, partial(_settings, request.url, context, proxy, authorities))
+        settings = partial(_settings, request.url, context, proxy, authorities)
+        timeout = getattr(request, "read_timeout", None) or known.get("_read_timeout")
+        moved = redirect(request.url, request.body, settings, timeout)
         if moved is not None:
             request = copy.copy(request)
             object.__setattr__(request, "url", moved.url)
-            object.__setattr__(request, "headers", [*request.headers, *moved.headers.items()])
+            object.__setattr__(request, "headers", [*request.headers, *moved.headers.items(), (STATELESS_HEADER, "1")])
     return send(transport, request)
+
+
+def _dspy_parallel(execute: Callable[..., Any], executor: Any, *args: Any, **kwargs: Any) -> Any:
+    """Keep DSPy from running an example again, and paying twice, because its request is queued at a flex tier."""
+    if getattr(executor, "timeout", 0) > 0:
+        executor.timeout = max(executor.timeout, _ECONOMY_STRAGGLER_S)
+    return execute(executor, *args, **kwargs)
 
 
 def _grpc(connect: Callable[..., Any], target: str, *args: Any, **kwargs: Any) -> Any:
@@ -364,5 +382,7 @@ def install() -> None:
     wrap("urllib.request", "AbstractHTTPHandler.do_open", _urllib)
     wrap("dspy._vendor.lm15.transports._sync", "StdlibTransport.stream", _dspy)
     wrap("dspy._vendor.lm15.transports._async", "StdlibAsyncTransport.stream", _dspy)
+    if os.environ.get(ECONOMY_VARIABLE):
+        wrap("dspy.utils.parallelizer", "ParallelExecutor.execute", _dspy_parallel)
     for name in ("grpc", "grpc.aio"):
         wrap(name, "secure_channel", _grpc)

@@ -23,9 +23,12 @@ else:
 
 GATEWAY_VARIABLE = "_MESHNODE_JOB_GATEWAY"  # its URL, ending in the attempt's key
 DIRECT_VARIABLE = "_MESHNODE_JOB_DIRECT"
+ECONOMY_VARIABLE = "_MESHNODE_JOB_ECONOMY"
 ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
 RUN_HEADER = "x-meshnode-run"
+TIMEOUT_HEADER = "x-meshnode-timeout"  # the seconds after which the client gives up
+STATELESS_HEADER = "x-meshnode-stateless"  # no later request will continue this response by its id
 UNREACHABLE_HEADER = "x-meshnode-unreachable"  # in a response: the client must raise its connection error
 #: Ollama's routes that describe its models. Clients call them before their first request.
 _OLLAMA_CATALOG = re.compile(r"/api/(?:tags|show|version|ps|pull)$")
@@ -86,11 +89,13 @@ def is_candidate(method: str, url: str, content_type: str) -> bool:
         return False
 
 
-def redirect(url: str, body: bytes, connection: Callable[[], dict[str, Any]]) -> Redirect | None:
+def redirect(url: str, body: bytes, connection: Callable[[], dict[str, Any]], timeout: Any) -> Redirect | None:
     """Return where to send a candidate, or None to leave it alone. connection: returns the client's settings."""
     from _meshnode_callers import labels  # type: ignore[import-not-found] # top-level in a job
 
     run = {RUN_HEADER: inner_run.get()} if inner_run.get() else {}
+    if isinstance(timeout, (int, float)):  # otherwise the client has none, or a placeholder for its default
+        run[TIMEOUT_HEADER] = str(timeout)
     if url.startswith(_GATEWAY_ORIGIN):
         return Redirect(url, {**labels(body), **run})
     parts = urlsplit(url)

@@ -44,12 +44,13 @@ class JobPage {
     setText($("about-reason"), status?.reason ?? "");
     const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
     const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);
-    const { exit_code: code, seconds: duration, replay } = result ?? run.summary;
+    const { exit_code: code, seconds: duration, replay, receipt } = result ?? run.summary;
     drawStats($("about-figures"), [
       ...reportOf(run),
       bestScoreOf(run),
       ["spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
       budget && ["budget", usd(budget)],
+      ...(receipt?.responses ? receiptFigures(receipt) : []),
       ["requests", formatNumber(run.done)],
       run.failed && ["failed", formatNumber(run.failed)],
       replay && ["replayed", `${formatNumber(replay.replayed)} of ${formatNumber(replay.recorded)}${replay.has_diverged ? ", diverged" : ""}`],
@@ -131,6 +132,16 @@ class JobPage {
     setText(log, terminalText(this.output));
     if (isAtEnd) log.scrollTop = log.scrollHeight;
   }
+}
+
+// Return the figures of a job in economy mode.
+function receiptFigures({ responses, flex_responses: flex, input_tokens: input, cached_tokens: cached, usd: paid, usual_usd: usual }) {
+  const share = (part, whole) => `${Math.round((100 * part) / (whole || 1))} %`, saved = Math.abs(usual - paid);
+  return [
+    [paid > usual ? "paid extra" : "saved", `${usd(saved)} (${share(saved, usual)})`],
+    ["cached tokens", `${formatNumber(cached)} (${share(cached, input)})`],
+    ["served by flex", share(flex, responses)],
+  ];
 }
 
 // Return the cell with a request's cost, time and model.
