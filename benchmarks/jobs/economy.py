@@ -44,7 +44,8 @@ async def compare(client, vendor, folder, command):
     errors = abs(receipt.usd / bill["usd"] - 1), abs(receipt.usual_usd / usual["usd"] - 1)
     print(
         f"{command[1]:8} {command[2]:27} {usual['responses']:5} responses:",
-        f"{usual['usd']:6.2f} -> {bill['usd']:6.2f} USD ({1 - bill['usd'] / usual['usd']:.1%} saved); flex {bill['flex'] / bill['responses']:.1%},",
+        f"{usual['usd']:6.2f} -> {bill['usd']:6.2f} USD ({1 - bill['usd'] / usual['usd']:.1%} saved);",
+        f"flex {bill['flex'] / bill['responses']:.1%},",
         f"{bill.get('refused', 0)} refusals; the receipt is off by {errors[0]:.2%} with and {errors[1]:.2%} without;",
         "equal results" if outcome == expected else "DIFFERENT RESULTS",
         flush=True,

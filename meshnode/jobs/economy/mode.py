@@ -19,6 +19,7 @@ from meshnode.jobs.economy.prompts import Prompt, may_mark
 from meshnode.jobs.receipt import Receipt
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.startup._meshnode_redirect import ECONOMY_VARIABLE, STATELESS_HEADER, TIMEOUT_HEADER
+from meshnode.models.endpoints.billable import on_sent
 from meshnode.models.json_bodies import with_fields
 from meshnode.models.limits.output_limit import read_whole
 from meshnode.models.limits.prices import Price, price_of
@@ -160,12 +161,13 @@ class Economy:
                 return None
             await asyncio.sleep(pause_s)
             self._check_stopping()
+            on_sent.set(sent := asyncio.Event())
             try:
                 async with asyncio.timeout_at(deadline):
                     flex = replace(call, body=body, original_body=call.body, has_fallback=True)
                     response = await read_whole(await ask(flex))
             except (MeshError, TimeoutError) as error:
-                if isinstance(error, MeshError) and not verdict_of(error).may_be_billed:
+                if not sent.is_set() or (isinstance(error, MeshError) and not verdict_of(error).may_be_billed):
                     continue
                 changes.is_abandoned, route.flex_credit = True, route.flex_credit - 1
                 return None

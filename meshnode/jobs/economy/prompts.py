@@ -30,7 +30,7 @@ class Prefix(NamedTuple):
 
 def may_mark(call: Call) -> bool:
     """Return whether a request has its whole conversation, and leaves caching to the vendor's default."""
-    is_continued = "previous_response_id" in call.fields or "conversation" in call.fields
+    is_continued = any(name in call.fields for name in ("previous_response_id", "conversation", "prompt"))
     return call.form != "gemini" and not is_continued and not any(name in call.body for name in _OWN_CACHING)
 
 

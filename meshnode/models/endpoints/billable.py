@@ -6,7 +6,7 @@ before sending, ends while connecting, or hits a server that is not a model. The
 
 from __future__ import annotations
 
-from asyncio import CancelledError
+from asyncio import CancelledError, Event
 from contextvars import ContextVar
 
 from meshnode.errors import Closed, InvalidInput, Unreachable
@@ -24,6 +24,14 @@ class _DeliveryState:
 
 
 _reached: ContextVar[_DeliveryState | None] = ContextVar("reached", default=None)
+#: A caller's event, which is set once its request has left this node's queues.
+on_sent: ContextVar[Event | None] = ContextVar("on_sent", default=None)
+
+
+def mark_sent() -> None:
+    """Record that the current request is on its way to a server or a peer."""
+    if (event := on_sent.get()) is not None:
+        event.set()
 
 
 def mark_reached(a_model: bool) -> None:
@@ -61,6 +69,7 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
 
     def around(backend: Backend) -> Backend:
         async def send(call: Call) -> Answer:
+            mark_sent()
             try:
                 return await backend(call)
             except (Unreachable, Closed):

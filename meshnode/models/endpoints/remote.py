@@ -13,6 +13,7 @@ import msgspec
 from channels.spec import INFERENCE
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
+from meshnode.models.endpoints.billable import mark_sent
 from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage, with_changes
@@ -142,6 +143,7 @@ class RemoteEndpoint:
         if not self._window.try_enter(flow):
             with clock_stopped(call.origin.mark):
                 await self._window.wait(flow)
+        mark_sent()
         name = self._names().get(self.node_id, "")  # look it up now: the member may be gone by the end
         try:
             answer = await (self._streamed(call, name) if call.stream else self._whole(call))
