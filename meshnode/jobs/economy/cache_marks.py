@@ -74,6 +74,7 @@ class CacheMarks:
         self._entries: dict[int, _Entry] = {}  # least recently seen first
         self._credit = 0.0  # in input tokens; while it is negative, Claude gets no new writes
         self._unread = 0
+        self._is_doubtful = is_claude  # until a read succeeds, others wait for it, since each miss is a write
 
     async def plan(self, prompt: Prompt, wait_s: float) -> Plan:
         """Choose a request's marks, after waiting for another request that writes its prefix. Call `finish` later."""
@@ -99,7 +100,7 @@ class CacheMarks:
             if one in new or one in cached:
                 plan.marks.append(one)
                 plan.entries.append(entry)
-            if one in new and entry.writing is None:
+            if (one in new or (one in cached and self._is_doubtful)) and entry.writing is None:
                 entry.writing = asyncio.Event()
                 plan.writes.append(entry)
         while len(self._entries) > MAX_PREFIXES:
@@ -131,10 +132,11 @@ class CacheMarks:
         written = 0 if usage.details is None else usage.details.written
         gain = READ_DISCOUNT * usage.cached - WRITE_SURCHARGE * written + ALLOWANCE * usage.prompt
         self._credit += plan.debit + min(gain, max(0.0, MAX_CREDIT_PROMPTS * usage.prompt - self._credit))
-        if self.is_claude:
-            for entry in plan.entries if plan.expects_read and written and not usage.cached else ():
+        if self.is_claude and plan.expects_read:
+            self._is_doubtful = bool(written and not usage.cached)
+            for entry in plan.entries if self._is_doubtful else ():
                 entry.cached_at = -math.inf  # the cache has missed, so the next mark counts as a new write
-        elif plan.end is not None and usage.prompt >= GPT_MIN_TOKENS:
+        elif not self.is_claude and plan.end is not None and usage.prompt >= GPT_MIN_TOKENS:
             plan.end.whole_tokens = usage.prompt
             self._unread += bool(written)
 

@@ -39,13 +39,8 @@ class LiteLLM:
         if "/" not in (settings.model or ""):
             raise ConfigError("api 'litellm' needs a model with its provider, as in model = \"bedrock/MODEL-ID\"")
         self._library: Any = None
-        self._options = {
-            "model": settings.model,
-            "api_base": settings.base,
-            "api_key": key,
-            "timeout": settings.timeout_s,
-            "max_retries": 0,
-        }
+        self._timeout_s = settings.timeout_s
+        self._options = {"model": settings.model, "api_base": settings.base, "api_key": key, "max_retries": 0}
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
@@ -64,8 +59,8 @@ class LiteLLM:
 
     async def _send(self, call: Call) -> UpstreamResponse:
         mark_reached(a_model=False)
-        arguments = _arguments(call) | self._options
-        arguments["timeout"] += FLEX_QUEUE_S * (call.tier == "flex")
+        timeout_s = self._timeout_s + FLEX_QUEUE_S * (call.tier == "flex")
+        arguments = _arguments(call) | self._options | {"timeout": timeout_s}
         if not call.tier:  # LiteLLM rejects the field for vendors without tiers
             arguments.pop("service_tier", None)
         if self._library is None:

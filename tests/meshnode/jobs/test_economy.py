@@ -128,6 +128,20 @@ def test_marks_stop_where_the_cache_does_not_hit(cause):
     run(main())
 
 
+def test_concurrent_requests_do_not_all_write_to_a_cache_that_never_hits():
+    async def forget(_):
+        job.vendor.cache.clear()
+
+    async def main():
+        nonlocal job
+        job = Job(before=forget)
+        await asyncio.gather(*map(job.send, waves(CLAUDE)["shared"][0]))
+
+    job = None
+    run(main())
+    assert job.receipt.usual_usd < job.receipt.usd <= 1.03 * job.receipt.usual_usd
+
+
 def test_requests_that_must_not_change():
     async def main():
         marked = [{"type": "text", "text": long(1), "cache_control": {"type": "ephemeral"}}]
