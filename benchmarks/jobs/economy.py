@@ -57,7 +57,7 @@ async def main():
     parser.add_argument("workloads", nargs="*")
     parser.add_argument("--model", choices=MODELS)
     parser.add_argument("--threads", type=int, default=8)
-    parser.add_argument("--examples", type=int, default=50, help="for training, and as many for validation")
+    parser.add_argument("--examples", type=int, default=40, help="for training, and as many for validation")
     options = parser.parse_args()
     if set(options.workloads) - set(WORKLOADS):
         parser.error(f"the workloads are {', '.join(WORKLOADS)}")
