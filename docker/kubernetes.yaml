@@ -1,5 +1,7 @@
 # Three meshnodes in Kubernetes: a headless service that gives each a name, and a StatefulSet that gives each a disk.
 #
+#   docker build -t meshnode -f docker/Dockerfile .
+#   kind load docker-image meshnode    # or `minikube image load meshnode`; or push it, and change `image` below
 #   meshnode keygen && (umask 077; openssl rand -hex 32 > node.token; openssl rand -hex 32 > model.key)
 #   kubectl create secret generic meshnode --from-file=mesh.key --from-file=node.token --from-file=model.key
 #   kubectl apply -f docker/kubernetes.yaml
@@ -50,7 +52,12 @@ spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 150 # drain_timeout_s plus 30 s
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+      securityContext: # with the container's, this meets the "restricted" Pod Security level
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -60,6 +67,7 @@ spec:
       containers:
         - name: meshnode
           image: meshnode
+          imagePullPolicy: IfNotPresent # an image without a tag would otherwise always be pulled from a registry
           args: [start]
           env:
             - name: MESHNODE_NAME
