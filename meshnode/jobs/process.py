@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import secrets
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -22,6 +23,9 @@ TIMEOUT_CODE = 124  # as timeout(1)
 READ_BYTES = 64 << 10
 FLOOD_PAUSE_S = 0.001
 LAST_OUTPUT_S = 2.0
+TAIL_BYTES = 1024
+#: An import error in the last lines of the output. A notebook's has color codes.
+_MISSING_MODULE = re.compile(rb"ModuleNotFoundError\S*: No module named '(\w+)[\w.]*'.*(\n.*){0,3}\s*\Z")
 #: The node's interpreter may need these to start and to find psutil, for example under environment modules.
 _INTERPRETER_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERBASE")
 
@@ -72,7 +76,8 @@ async def run_command(launch: Launch, log: JobLog, may_save: Callable[[], bool] 
     assert supervisor.stdin is not None
     assert supervisor.stdout is not None
     assert supervisor.stderr is not None
-    copying = asyncio.create_task(_copy_output(supervisor.stderr, log))
+    tail = bytearray()
+    copying = asyncio.create_task(_copy_output(supervisor.stderr, log, tail))
     report = b""
     try:
         supervisor.stdin.write(_order(launch, mark))
@@ -90,7 +95,11 @@ async def run_command(launch: Launch, log: JobLog, may_save: Callable[[], bool] 
                 await supervisor.wait()
         finally:
             copying.cancel()
-    return _ending(json.loads(report), launch) if report else Ending(137, "the command's supervisor was killed")
+    return (
+        _ending(json.loads(report), launch, bytes(tail))
+        if report
+        else Ending(137, "the command's supervisor was killed")
+    )
 
 
 def _order(launch: Launch, mark: str) -> bytes:
@@ -99,14 +108,15 @@ def _order(launch: Launch, mark: str) -> bytes:
     return json.dumps(order | {"grace_s": GRACE_S}, default=os.fspath).encode() + b"\n"
 
 
-async def _copy_output(output: asyncio.StreamReader, log: JobLog) -> None:
+async def _copy_output(output: asyncio.StreamReader, log: JobLog, tail: bytearray) -> None:
     while data := await output.read(READ_BYTES):
         log.add_output(data)
+        tail[:] = (tail + data)[-TAIL_BYTES:]
         if log.is_behind:
             await asyncio.sleep(FLOOD_PAUSE_S)  # leaves the event loop to the node's other work
 
 
-def _ending(report: Mapping[str, str | int | None], launch: Launch) -> Ending:
+def _ending(report: Mapping[str, str | int | None], launch: Launch, tail: bytes) -> Ending:
     code = int(report["code"] or 0)
     if error := report.get("error"):
         return Ending(code, f"cannot run {launch.command[0]!r}: {error}; list its package in requirements.txt")
@@ -121,4 +131,7 @@ def _ending(report: Mapping[str, str | int | None], launch: Launch) -> Ending:
             )
         case "reserve":
             return Ending(code or 1, f"the command left less than {RESERVE_BYTES >> 20} MiB free on the host's disk")
+    if code and (missing := _MISSING_MODULE.search(tail)):
+        problem = f"its host has no module {missing[1].decode()!r}; list its package in requirements.txt"
+        return Ending(code, f"the command exited with {code}: {problem}")
     return Ending(code, f"the command exited with {code}" if code else "")

@@ -58,7 +58,10 @@ def load_module(location: str, name: str, folder: Path | None) -> ModuleType:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             where = folder or os.getcwd()
             raise AppError(f"app {location!r}: there is no module {name!r} here ({where}) or installed") from None
-        raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}") from error
+        advice = "; install its package, or list it in a shipped folder's requirements.txt" * isinstance(
+            error, ModuleNotFoundError
+        )
+        raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}{advice}") from error
     finally:
         sys.dont_write_bytecode = previous
 
