@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.jobs.reader import ResultFile
 from meshnode.shipping.bundle import File
+from meshnode.shipping.saved_results import remember_results
 from meshnode.shipping.verified_files import write_verified
 
 
@@ -42,6 +43,7 @@ def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Pa
                 saved[file.path] = target
         except OSError as error:
             raise StorageError(f"cannot write {target}: {error.strerror}; choose another folder") from None
+    remember_results(saved.values())
     return saved
 
 

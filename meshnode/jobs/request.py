@@ -25,6 +25,7 @@ from meshnode.models.limits.run_budget import budget_limit
 from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
 from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, read_variables
 from meshnode.shipping.project import Project, scan_project
+from meshnode.shipping.saved_results import result_filter
 from meshnode.shipping.secret_files import TEMPLATES
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
@@ -179,12 +180,13 @@ def package(
     known: ConfiguredSecrets | None = None,
     *,
     settings: Collection[str] = (),
+    out: Path | None = None,
 ) -> Package:
     """Find the files of a command. Blocks. Raises InvalidInput or TooLarge.
 
     folder: the one to ship and run in; by default the current one, or the script's own if it lies elsewhere.
     known: this host's secrets; no file that holds one is shipped. settings: the names of secrets, such as a
-    model's name in an `--env-file`, whose values other files may contain.
+    model's name in an `--env-file`, whose values other files may contain. out: the folder for the job's results.
     """
     words = list(command)
     if len(words) > 1 and _PYTHON.fullmatch(words[0]) and words[1].endswith(".py"):
@@ -204,7 +206,8 @@ def package(
         )
     known = known or ConfiguredSecrets()
     known.values.update(value for name, value in request.secrets.items() if name not in settings)
-    project, excluded = scan_project(root, known, may_be_empty=True, secret_names=request.secrets)
+    is_result = result_filter(root, out, words)
+    project, excluded = scan_project(root, known, may_be_empty=True, secret_names=request.secrets, is_result=is_result)
     request = msgspec.structs.replace(
         request, command=words, project=project, keep=[_as_in_job(one, root) for one in request.keep]
     )

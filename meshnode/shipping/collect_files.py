@@ -13,7 +13,7 @@ import hashlib
 import itertools
 import os
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -93,9 +93,11 @@ class Layout:
     """The parts of a project beside its files, which `collect` fills in; see `Project`.
 
     secret_names: variables to withhold from `.env` files, whatever their values.
+    is_result: tells an earlier job's result by its path and status. It is sent only if `.meshnodeignore` includes it.
     """
 
     secret_names: Collection[str] = ()
+    is_result: Callable[[str, os.stat_result], bool] | None = None
     folders: list[str] = field(default_factory=list)
     links: dict[str, str] = field(default_factory=dict)
     outer_dotenv: bytes = b""
@@ -130,6 +132,9 @@ def collect(
     found: list[tuple[str, Path, os.stat_result]] = []
     size = 0
     for path, real, status in _walk(root, "", rules, layout):
+        if layout and layout.is_result and layout.is_result(path, status) and not rules.is_included_by_user(path):
+            rules.left_out.append(path)
+            continue
         found.append((path, real, status))
         size += status.st_size
         if len(found) > max_files or size > max_bytes:
@@ -230,6 +235,10 @@ class _IgnoreRules:
     def is_excluded_by_user(self, path: str) -> bool:
         """Whether `.meshnodeignore` excludes a path."""
         return bool(self._own and self._own.check_file(path).include)
+
+    def is_included_by_user(self, path: str) -> bool:
+        """Whether a "!" line of `.meshnodeignore` matches a path."""
+        return self._own is not None and self._own.check_file(path).include is False
 
     def ignored_folders(self, path: str) -> Iterator[str]:
         """Yield an excluded folder and those in it, except for tools' own, and those below one of `.meshnodeignore`."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator
+import os
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 import msgspec
@@ -58,12 +59,13 @@ def scan_project(
     *,
     may_be_empty: bool = False,
     secret_names: Collection[str] = (),
+    is_result: Callable[[str, os.stat_result], bool] | None = None,
 ) -> tuple[Project, list[str]]:
     """Return a folder's manifest, and the paths left out: first those that hold secrets, then the ignored ones.
 
-    secret_names: variables to withhold from `.env` files. Raises InvalidInput, or TooLarge before reading any content.
+    secret_names, is_result: see `Layout`. Raises InvalidInput, or TooLarge before reading any content.
     """
-    layout = Layout(secret_names)
+    layout = Layout(secret_names, is_result)
     files, excluded = collect(
         folder, secrets, MAX_PROJECT_FILES, MAX_PROJECT_BYTES, with_data=False, may_be_empty=may_be_empty, layout=layout
     )

@@ -104,7 +104,7 @@ def submit(
         "by": user_at_host(),
     }
     known = local_secrets(node, dry_run=True)
-    packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files))
+    packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files, out))
     _report(packed, shows_log=here or out is not None)
     _report_budget(packed, None if here else node)
     if here:
@@ -154,6 +154,7 @@ def _package(
     known: ConfiguredSecrets,
     names: tuple[str, ...],
     env_files: tuple[Path, ...],
+    out: Path | None,
 ) -> Package:
     """Package a job with its secrets. A named one comes from the environment, an `--env-file` or a `.env`."""
     from meshnode.jobs.request import package
@@ -167,12 +168,12 @@ def _package(
     settings = [name for name, value in values.items() if name not in names and not is_secret(name, value)]
     values |= {name: os.environ[name] for name in names if os.environ.get(name)}
     if missing := [name for name in names if name not in values]:
-        found = package(command, folder, options, known).dotenv_variables()
+        found = package(command, folder, options, known, out=out).dotenv_variables()
         if unset := [name for name in missing if not found.get(name)]:
             problem = f"the variable {unset[0]} is not set; export it first, or add it to .env"
             raise click.BadParameter(problem, param_hint="--secret")
         values |= {name: found[name] for name in missing}
-    return package(command, folder, options | {"secrets": values}, known, settings=settings)
+    return package(command, folder, options | {"secrets": values}, known, settings=settings, out=out)
 
 
 def _with_trailing_budget(packed: Package) -> Package:
