@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from meshnode.core.serialization import pack
+from meshnode.core.text.suggestions import other_case
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.labels import is_label_name
 from meshnode.optimization.held_out import MAX_TEST, MIN_TEST, Example
 
@@ -42,9 +44,15 @@ def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: 
     taken: None if unknown, as for a plain function. Then all fields count that are not named like a label or an id.
     """
     fields = sorted({name for example in examples for name in example if isinstance(name, str)})
+    taken = list(taken or ())
+    for name in taken:  # a run would match such a column, but a demo would lack the input
+        if name not in fields and (column := other_case(name, {*fields} - {*taken})):
+            raise InvalidInput(
+                f"the program takes {name!r}, but the examples have {column!r}; rename it: --map {name}={column}"
+            )
     unlabeled = [name for name in fields if not is_label_name(name)]
     guessed = [name for name in unlabeled if not _BOOKKEEPING.fullmatch(name)]
-    inputs = Inputs(sorted({*fields} & {*(taken or ())}) or guessed or unlabeled or fields)
+    inputs = Inputs(sorted({*fields} & {*taken}) or guessed or unlabeled or fields)
     if not (demos := [set(map(_text, demo.values())) for demo in _demos_in(base)]):
         return inputs
     # By value, because a predictor may have its own name for an input.

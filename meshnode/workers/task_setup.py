@@ -13,6 +13,7 @@ from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
+from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.programs.tasks.observation import ObservedVariables, TaskObserver, current_observer
 from meshnode.programs.tasks.result import BatchScore, Observed, Scores, TaskError, TaskReply
 from meshnode.recovery import Reason
@@ -66,6 +67,7 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
         raise InvalidInput(
             f"program {task.program!r}: inputs must be a mapping by name, not a {kind}", reason=Reason.BAD_INPUTS
         )
+    inputs = case_tolerant(inputs) if type(inputs) is dict else inputs
     if task.metric is None:
         return inputs, None, True
     # Unpack again, because the program may mutate its inputs.

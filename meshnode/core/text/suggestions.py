@@ -11,6 +11,12 @@ def closest_match(name: str, known: Iterable[str], *, cutoff: float = 0.6) -> st
     return next(iter(get_close_matches(name, list(known), n=1, cutoff=cutoff)), None)
 
 
+def other_case(name: object, known: Iterable[object]) -> str | None:
+    """Return the only known name that equals `name` but for letter case, if there is exactly one."""
+    found = [one for one in known if isinstance(one, str) and one.casefold() == str(name).casefold()]
+    return found[0] if len(found) == 1 else None
+
+
 def did_you_mean(name: str, known: Iterable[str], *, cutoff: float = 0.6, end: str = "") -> str:
     """Return "did you mean 'x'?" followed by `end`, or an empty string if no known name is similar enough."""
     match = closest_match(name, known, cutoff=cutoff)

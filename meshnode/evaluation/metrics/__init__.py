@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from meshnode.core.text.suggestions import other_case
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.metrics.answer_extraction import choice_of, final_text, number_of
 from meshnode.evaluation.metrics.answer_normalization import are_equal, normalize_together, text_of, words_of
@@ -213,6 +214,8 @@ def _answer(fields: Any, what: str, field: str = "answer") -> Any:
         if found is None:
             raise LookupError(f"the {what} has no {field!r} to compare; use a metric of your own")
         return found
+    if field not in fields and (column := other_case(field, fields)) is not None:
+        return fields[column]
     if field not in fields:
         there = ", ".join(map(str, fields)) or "nothing"
         hint = f"choose a column with --map {field}=COLUMN" if what == "example" else "name a field, as in exact@FIELD"

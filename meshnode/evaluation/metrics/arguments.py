@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from meshnode.programs.tasks.inputs import CaseTolerantDict
 
-class Fields(dict[str, Any]):
+
+class Fields(CaseTolerantDict):
     """A dict whose values can be read as attributes, too: `prediction["answer"]` and `prediction.answer`.
 
     A field named as one of dict's own methods (`items`, say) is reached by its key only.

@@ -7,6 +7,7 @@ from itertools import islice
 from statistics import median
 from typing import Any
 
+from meshnode.core.text.suggestions import other_case
 from meshnode.evaluation.datasets.column_mapping import matching_conversion
 from meshnode.evaluation.metrics.answer_extraction import choice_of, number_of
 from meshnode.evaluation.metrics.answer_normalization import text_of
@@ -26,7 +27,7 @@ def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str |
     seen = list(islice(examples, SAMPLE_SIZE))
     if not seen:
         return None
-    answers = [example["answer"] for example in seen if "answer" in example]
+    answers = [one[name] for one in seen if (name := "answer" if "answer" in one else other_case("answer", one))]
     if not answers:
         return f"the examples have no 'answer', which {metric} compares; {_suggest_column(seen[0])}"
     if isinstance(answers[0], Mapping):

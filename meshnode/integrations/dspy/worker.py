@@ -17,6 +17,7 @@ from typing import Any
 import dspy
 
 from meshnode import account
+from meshnode.core.text.suggestions import other_case
 from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.table_export import plain
@@ -247,9 +248,11 @@ class ServedProgram:
         return self._models[0].copy() if self._models else dspy.settings.lm
 
     def _inputs_of(self, example: Mapping[str, Any]) -> dict[str, Any]:
-        """The fields of an example that the program takes."""
+        """The fields of an example that the program takes. A column may differ from an input in letter case."""
         names = self._takes()
-        return {name: value for name, value in example.items() if name in names}
+        given = {name: value for name, value in example.items() if name in names}
+        others = example.keys() - given.keys()
+        return given | {name: example[one] for name in names if name not in given and (one := other_case(name, others))}
 
     def _required(self) -> list[str]:
         """Return the names of the required inputs."""
