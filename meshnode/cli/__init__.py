@@ -82,7 +82,13 @@ def _suggest_command(error: click.UsageError) -> str:
     if error.ctx is None or not isinstance(group, click.Group) or "No such command" not in error.message:
         return ""
     typed = error.message.split("'")[1]
-    hint = did_you_mean(typed, group.list_commands(error.ctx))
+    names = group.list_commands(error.ctx)
+    # The right subcommand is likelier than a similar command. Most of them are those of `runs`.
+    for name in sorted(names, key=lambda name: name != "runs"):
+        inner = group.get_command(error.ctx, name)
+        if isinstance(inner, click.Group) and typed in inner.list_commands(error.ctx):
+            return f"; did you mean '{error.ctx.command_path} {name} {typed}'?"
+    hint = did_you_mean(typed, names)
     return f"; {hint}" if hint else ""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import sys
 import time
 from collections.abc import Mapping
@@ -79,17 +80,20 @@ def wait_for_job(
     from meshnode.jobs.files import save_files
     from meshnode.jobs.reader import ResultFile
 
-    run, reasons = status["run"], _WaitReasons(node)
-    if shows_log:
-        follow_log(run, node, follow=True, stream=sys.stderr if as_json else None)
-    while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
-        reasons.show(status)
-        began_at = time.monotonic()
-        with suppress(MeshError, json.JSONDecodeError):  # the next request for the status retries, or reports it
-            for line in get_lines(node, f"/detached-runs/{run}/result"):
-                if "status" in line and (line["status"]["status"] in _ACTIVE or line["status"]["is_stopping"]):
-                    reasons.show(line["status"])
-        time.sleep(max(0.0, began_at + 2 * POLL_S - time.monotonic()))
+    run = status["run"]
+    try:
+        if shows_log:
+            follow_log(run, node, follow=True, stream=sys.stderr if as_json else None)
+        status = _wait_until_inactive(run, node)
+    except KeyboardInterrupt:
+        words = [run, *node.flags()]
+        wait = shlex.join([*words, *(["--out", str(out)] if out else [])])
+        print_status("")
+        print_status(
+            f"job {run} goes on; `meshnode runs wait {wait}` waits again, and "
+            f"`meshnode runs cancel {shlex.join(words)}` stops it"
+        )
+        raise
     result, saved = _get_with_retries(node, f"/jobs/{run}"), None
     if out is not None:
         files = msgspec.convert(result["files"], list[ResultFile])
@@ -103,6 +107,20 @@ def wait_for_job(
     }.get(status["status"], "")
     outcome = {"status": status["status"], "reason": status["reason"], "spent_usd": status["spent_usd"]}
     finish_job(result | outcome, saved, advice, as_json=as_json)
+
+
+def _wait_until_inactive(run: str, node: MeshConnection) -> Any:
+    """Report why a job waits, and return its status once it has ended or paused."""
+    reasons = _WaitReasons(node)
+    while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
+        reasons.show(status)
+        began_at = time.monotonic()
+        with suppress(MeshError, json.JSONDecodeError):  # the next request for the status retries, or reports it
+            for line in get_lines(node, f"/detached-runs/{run}/result"):
+                if "status" in line and (line["status"]["status"] in _ACTIVE or line["status"]["is_stopping"]):
+                    reasons.show(line["status"])
+        time.sleep(max(0.0, began_at + 2 * POLL_S - time.monotonic()))
+    return status
 
 
 def finish_job(
