@@ -15,6 +15,7 @@ COMMANDS = {
     "up": "setup.commands:up",
     "invite": "setup.invite:invite",
     "join": "setup.commands:join",
+    "restart": "setup.commands:restart",
     "down": "setup.commands:down",
     "init": "apps.init:init",
     "start": "node.start:start",
@@ -64,7 +65,7 @@ ALIASES = {"page": "dashboard"}
 
 #: The commands that `--help` lists, by heading.
 EVERYDAY = {
-    "Set up a mesh": ("up", "invite", "join", "down"),
+    "Set up a mesh": ("up", "invite", "join", "restart", "down"),
     "Run scripts and programs": ("submit", "logs", "runs", "eval", "optimize"),
     "Use models": ("models", "ask", "spend"),
     "Inspect the mesh": ("members", "dashboard", "doctor"),
@@ -144,3 +145,7 @@ def _show_all_help(context: click.Context, _parameter: click.Parameter, is_given
 @click.version_option(__version__)
 def cli() -> None:
     """A peer-to-peer mesh that runs, evaluates and improves LM programs."""
+    if click.get_current_context().invoked_subcommand not in ("up", "join", "restart", "down", "start", "leave"):
+        from meshnode.cli.setup.background import warn_of_other_builds
+
+        warn_of_other_builds()

@@ -14,6 +14,7 @@ import os
 from pathlib import Path
 from urllib.parse import unquote
 
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.host.user_directories import state_dir
 from meshnode.errors import ConfigError
 from meshnode.storage.runs import Runs
@@ -22,11 +23,13 @@ __all__ = ["Runs", "default_url", "open_runs"]
 
 
 def default_url(*, create: bool = True) -> str:
-    """Return the default store's URL: `$MESHNODE_RUNS`, or SQLite in the user's state directory.
+    """Return the default store's URL: `$MESHNODE_RUNS`, that of the saved mesh, or SQLite in the state directory.
 
     create: whether to create that directory.
     """
     if url := os.environ.get("MESHNODE_RUNS"):
+        return url
+    if (saved := load_saved_mesh()) is not None and (url := (saved.variables or {}).get("MESHNODE_RUNS")):
         return url
     state = state_dir()
     if create:

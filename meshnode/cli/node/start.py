@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.node.options import SettingsCommand, load
+from meshnode.core.host.setup_advice import note_started_by_hand
 from meshnode.core.runtime.garbage_collection import infrequent_collections
 from meshnode.core.runtime.zombie_reaper import fork_if_init
 
@@ -27,6 +28,7 @@ def start(file: Path | None, log_format: LogFormat, **settings: Any) -> None:
 
     It runs until SIGTERM, Ctrl-C or `meshnode leave`.
     """
+    note_started_by_hand()
     fork_if_init()  # may fork, so it must run before any thread starts
     with infrequent_collections():
         config = load(file, **settings)

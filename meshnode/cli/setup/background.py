@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import math
 import os
 import signal
@@ -12,9 +13,11 @@ from typing import TYPE_CHECKING
 from meshnode.cli.common.output import print_status
 from meshnode.cli.node.detached_process import spawn, wait_until
 from meshnode.cli.setup import node_log
+from meshnode.core.host.build import installed_build
 from meshnode.core.host.node_registry import LocalNode, is_running, process_start, read_private, running, write_private
-from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, REGISTRATION_FILE, SavedMesh
-from meshnode.errors import MeshError, MeshTimeout
+from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, REGISTRATION_FILE, SavedMesh, load_saved_mesh
+from meshnode.core.text.text_files import read_leniently
+from meshnode.errors import ConfigError, MeshError, MeshTimeout
 
 if TYPE_CHECKING:
     from meshnode.cli.setup.service import Service
@@ -25,6 +28,7 @@ NODE_COMMAND = (sys.executable, "-P", "-m", "meshnode", "up", "--foreground")
 #: How long a node may take to start or stop, beyond its join or drain timeout.
 GRACE_S = 120.0
 _PROCESS_FILE = "process.json"
+_BUILD = "the installed meshnode"
 _NOTICE_AFTER_S = 3.0
 
 
@@ -40,7 +44,8 @@ def run_in_foreground(saved: SavedMesh, config: Config) -> None:
 
     lock = DirectoryLock(saved.directory)
     try:
-        write_private(saved.directory / _PROCESS_FILE, {"pid": os.getpid(), "started": process_start(os.getpid())})
+        process = {"pid": os.getpid(), "started": process_start(os.getpid()), "setup": _setup_digests(saved, config)}
+        write_private(saved.directory / _PROCESS_FILE, process)
         serve(config, "auto", registration=saved.directory / REGISTRATION_FILE)
     finally:
         lock.release()
@@ -56,6 +61,29 @@ def serving_node(saved: SavedMesh) -> LocalNode | None:
     """Return the node, if it has started."""
     pid = node_pid(saved)
     return next((node for node in running() if node.pid == pid), None)
+
+
+def changes_since_start(saved: SavedMesh, config: Config) -> list[str]:
+    """Name the parts of this setup that differ from those with which the running node was started."""
+    started = (read_private(saved.directory / _PROCESS_FILE) or {}).get("setup")
+    wanted = _setup_digests(saved, config)
+    if not isinstance(started, dict):  # an earlier release
+        return [_BUILD]
+    if started.get(_BUILD) != wanted[_BUILD]:  # another build has other settings, so only the variables compare
+        return [_BUILD, *(name for name in saved.variables or () if started.get(name) != wanted[name])]
+    return [name for name in wanted | started if started.get(name) != wanted.get(name)]
+
+
+def warn_of_other_builds() -> None:
+    """Warn of a local node that runs other code than this command. After an upgrade, its next import may fail."""
+    with contextlib.suppress(ConfigError):  # the command reports it, if it needs a node
+        if node := next((one for one in running() if one.build != installed_build()), None):
+            saved = load_saved_mesh()
+            advice = "run `meshnode restart`" if saved is not None and node_pid(saved) == node.pid else "restart it"
+            print_status(
+                f"warning: {node.name} runs {node.build or 'an earlier release'}, but {installed_build()} is "
+                f"installed, so its work may fail; {advice}"
+            )
 
 
 def start_node(saved: SavedMesh, config: Config, service: Service | None) -> LocalNode:
@@ -92,3 +120,18 @@ def stop_node(saved: SavedMesh, service: Service | None) -> bool:
         print_status(f"waiting for the node (process {pid}) to finish its work")
         wait_until(lambda: node_pid(saved) is None, math.inf)  # the node limits its own drain
     return pid is not None
+
+
+def _setup_digests(saved: SavedMesh, config: Config) -> dict[str, str]:
+    """Return a digest of everything that a node reads when it starts, by the name under which a change is reported."""
+    from meshnode.core.config.models import settings_of
+
+    parts: dict[str, object] = {_BUILD: installed_build(), "the Python environment": os.path.realpath(sys.prefix)}
+    parts |= {"the app's folder": saved.working_directory, **(saved.variables or {})}
+    parts |= {f"the setting {name}": value for name, value in config.model_dump(mode="json").items()}
+    if config.models_file is not None:
+        parts[str(config.models_file)] = read_leniently(config.models_file)
+    for server in (server for model in settings_of(config).values() for server in model.servers()):
+        if server.key_file is not None:
+            parts[server.key_file] = server.key()
+    return {name: hashlib.sha256(ascii(value).encode()).hexdigest() for name, value in parts.items()}

@@ -1,10 +1,11 @@
-"""The `up`, `join` and `down` commands, which manage the saved mesh and its background node."""
+"""The `up`, `join`, `restart` and `down` commands, which manage the saved mesh and its background node."""
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -13,7 +14,15 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status
 from meshnode.cli.connection.http_client import get, post
-from meshnode.cli.setup.background import node_pid, run_in_foreground, serving_node, start_node, stop_node
+from meshnode.cli.setup.background import (
+    changes_since_start,
+    node_pid,
+    run_in_foreground,
+    serving_node,
+    start_node,
+    stop_node,
+)
+from meshnode.cli.setup.environment import adopt_variables, apply_saved_variables, setup_variables
 from meshnode.cli.setup.service import Service, service_for
 from meshnode.cli.setup.settings import (
     DEFAULT_APPS,
@@ -27,6 +36,7 @@ from meshnode.cli.setup.settings import (
 from meshnode.core.addresses import has_port, join_address, split_address
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.host.saved_mesh import MESH_WIDE_SETTINGS, SavedMesh, load_saved_mesh, mesh_directory
+from meshnode.core.host.setup_advice import free_base_port
 from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import ConfigError, JoinError, MeshError
 
@@ -47,21 +57,47 @@ def _run_options(command: C) -> C:
 
 @click.command(cls=SetupCommand, epilog=_ALL_FLAGS)
 @accept_apps_option
-@click.option("--unset", metavar="FLAG", multiple=True, help="Drop a saved flag, such as accept-apps; repeatable.")
+@click.option(
+    "--unset", metavar="NAME", multiple=True, help="Drop a saved flag or variable, such as accept-apps; repeatable."
+)
 @_run_options
 def up(unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, **flags: Any) -> None:
     """Start this machine's node in the background.
 
-    The first time, this founds a mesh. The node offers the models of local vLLM, llama.cpp and Ollama servers. Flags
-    are saved: a later `up` starts the node as before, and restarts it if you change a flag.
+    The first time, this founds a mesh. The node offers the models of local vLLM, llama.cpp and Ollama servers. Flags,
+    API keys and base URLs are saved: a later `up` starts the node as before, and restarts it if one of them, a settings
+    file or the installed meshnode has changed.
     """
-    before = load_saved_mesh()
-    saved = with_flags(before or SavedMesh(mesh_directory()), given_flags(flags), unset)
-    launch = _Launch.checked(saved, service=service, foreground=foreground)
-    node = serving_node(saved)
-    if node is not None and saved == before and not service and not foreground:
-        _report(node, "is already running", launch, as_json=as_json)
-        return
+    before = _load()
+    launch = _Launch.checked(before, given_flags(flags), unset, service=service, foreground=foreground)
+    node = None if foreground else serving_node(launch.saved)
+    if node is not None:
+        changes = changes_since_start(launch.saved, launch.config)
+        if service or (launch.service is None) != (service_for(launch.saved, install=False) is None):
+            changes.append("the service")
+        if not changes:
+            launch.saved.save()  # a new flag may repeat a default
+            _report(node, "is already running", launch, as_json=as_json)
+            return
+        print_status(f"restarting {node.name}; changed: {', '.join(changes)}")
+    _start(launch, before, as_json=as_json)
+
+
+@click.command()
+@json_option
+def restart(as_json: bool) -> None:
+    """Restart this machine's background node.
+
+    It first finishes its tasks, and then starts as `meshnode up` would start it, with the installed meshnode.
+    """
+    if (before := _load()) is None:
+        raise MeshError("no mesh is saved here, so there is no node to restart; `meshnode up` starts one")
+    _start(_Launch.checked(before, {}), before, as_json=as_json)
+
+
+def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool) -> None:
+    """Replace the running node, if any. If the new one does not start, the earlier setup stays saved."""
+    saved = launch.saved
     is_new = saved.mesh_id is None and not launch.config.seeds
     if not saved.key_file.exists() and not (is_new and "key_file" not in saved.settings):
         raise ConfigError(f"the mesh key {saved.key_file} is missing; get it with `meshnode join TOKEN`")
@@ -79,7 +115,9 @@ def up(unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, *
             saved.remove()
             raise
         before.save()
-        raise MeshError(f"{error}. The new flags are not saved: `meshnode up` starts it as before") from None
+        raise MeshError(
+            f"{error}. The changes are not saved: without them, `meshnode up` starts it as before"
+        ) from None
     if node is not None:
         _report(node, "founded a mesh" if is_new else "is up", launch, as_json=as_json)
 
@@ -115,9 +153,9 @@ def join(
     if client:
         given["role"] = "client"
 
-    before = load_saved_mesh()
-    saved = with_joiner_port(with_flags(before or SavedMesh(mesh_directory()), given))
-    _Launch.checked(saved, service=service, foreground=foreground).check_providers()  # before the token is spent
+    before = _load()
+    launch = _Launch.checked(before, given, service=service, foreground=foreground)  # before the token is spent
+    saved = with_joiner_port(launch.saved)
     saved.create_directory()
     try:
         grant = redeem(invitation, seed, by=user_at_host(), mesh_id=saved.mesh_id)
@@ -126,7 +164,7 @@ def join(
             raise JoinError(f"{error}. This machine has joined before: `meshnode up` starts its node") from None
         raise
     saved = with_flags(saved, {name: value for name, value in grant.settings.items() if name in MESH_WIDE_SETTINGS})
-    launch = _Launch.checked(saved, service=service, foreground=foreground)
+    launch = replace(launch, saved=saved, config=node_config(saved))
     save_keys(saved.key_file, parse_keys(grant.key_file, "the inviter's key file"))
     saved.save()
     launch.stop_running_node()
@@ -144,10 +182,10 @@ def join(
 def down(leave: bool, as_json: bool) -> None:
     """Stop this machine's background node.
 
-    It first finishes its tasks, and its jobs move to other hosts. A service is removed. The mesh stays saved, and
-    `meshnode up` starts the node again.
+    It first finishes its tasks, and its jobs move to other hosts. It stays stopped after a reboot. The setup stays
+    saved, and `meshnode up` starts the node again, as a service if it was one.
     """
-    saved = load_saved_mesh()
+    saved = _load()
     if saved is None:
         raise MeshError("no mesh is saved here, so there is no node to stop; `meshnode leave` stops one from `start`")
     node = serving_node(saved)
@@ -177,20 +215,37 @@ class _Launch:
     foreground: bool
 
     @classmethod
-    def checked(cls, saved: SavedMesh, *, service: bool, foreground: bool) -> _Launch:
-        if service and foreground:
-            raise click.UsageError("--service cannot be combined with --foreground")
-        return cls(saved, node_config(saved), None if foreground else service_for(saved, install=service), foreground)
-
-    def check_providers(self) -> None:
-        """Raise ConfigError if this shell lacks the key of a `--provider`."""
+    def checked(
+        cls,
+        before: SavedMesh | None,
+        given: Mapping[str, Any],
+        unset: Collection[str] = (),
+        *,
+        service: bool = False,
+        foreground: bool = False,
+    ) -> _Launch:
+        """Combine the saved setup with these flags and this shell's variables. Raises ConfigError."""
         from meshnode.core.config.models import settings_of
 
-        settings_of(self.config)
+        if service and foreground:
+            raise click.UsageError("--service cannot be combined with --foreground")
+        saved = before or SavedMesh(mesh_directory())
+        variables = [name for name in unset if name.isupper() or name in (saved.variables or ())]
+        flags = {name.lstrip("-") for name in unset if name not in variables}
+        apply_saved_variables(saved.variables or {}, variables)
+        saved = with_flags(saved, given, flags - {"service"})
+        config = node_config(saved)
+        for model in settings_of(config).values():  # a missing key must not cost the running node
+            for server in model.servers():
+                server.key()
+        is_service = service or (saved.is_service and "service" not in flags)
+        saved = replace(saved, is_service=is_service, variables=setup_variables(config, os.environ))
+        return cls(
+            saved, config, service_for(saved, install=True) if is_service and not foreground else None, foreground
+        )
 
     def stop_running_node(self) -> None:
-        """Make way for the new node, which first needs the providers' keys."""
-        self.check_providers()
+        """Make way for the new node."""
         if not self.foreground:
             stop_node(self.saved, service_for(self.saved, install=False))
         elif (pid := node_pid(self.saved)) is not None:
@@ -202,6 +257,18 @@ class _Launch:
             return start_node(self.saved, self.config, self.service)
         run_in_foreground(self.saved, self.config)
         return None
+
+
+def _load() -> SavedMesh | None:
+    """Return the saved mesh. An earlier release saved only flags, so the rest comes from its service and node."""
+    if (saved := load_saved_mesh()) is None:
+        return None
+    complete = replace(saved, is_service=saved.is_service or service_for(saved, install=False) is not None)
+    if saved.variables is None and (pid := node_pid(saved)) is not None:
+        complete = replace(complete, variables=adopt_variables(saved, pid))
+    if complete != saved:
+        complete.save()
+    return complete
 
 
 def _create_key(path: Path) -> None:
@@ -245,6 +312,10 @@ def _report(
     is_client = values["role"] == "client"
     accepts_apps = values["accept_apps"] is not None and not is_client
     models = sorted({one["model"] for one in get(node, "/models") if one["node_id"] == node.node_id})
+    if any("cannot_relay" in part for part in get(node, "/health")["components"].values()):
+        port = split_address(node.gossip or "")[1]
+        problem = f"another program uses TCP port {port}, so no machine can join through this one"
+        print_status(f"warning: {problem}; {free_base_port(port)}")
     if as_json:
         identity = {"name": node.name, "mesh_id": node.mesh_id, "pid": node.pid, "role": values["role"]}
         identity |= {"failure_tolerance": tolerance[0]} if tolerance else {}
@@ -259,16 +330,18 @@ def _report(
     else:
         apps = f"off: no jobs run here{'' if is_client else '; to allow them: meshnode up --accept-apps'}"
     offered = ", ".join(models) or "none here; to offer a vendor's: meshnode up --provider openai"
-    service = launch.service
+    service, names = launch.service, ", ".join(launch.saved.variables or ())
     print_pairs(
         {
             "accept apps": apps,
             **({} if is_client else {"models": offered}),
             **({"tolerates": tolerance[1]} if tolerance else {}),
+            **({"saved": f"{names}, in {launch.saved.variables_file}, which only you can read"} if names else {}),
+            **({"not saved": "any other variable that the app reads"} if values["app"] else {}),
             "dashboard": f"{node.url}/",
             "runs": f"as the {service.manager} service {service.name}"
             if service
-            else "in the background, until reboot",
+            else "in the background, until reboot; to outlast that: meshnode up --service",
         }
     )
     next_step = "`meshnode submit SCRIPT` runs a job" if is_client else "`meshnode invite` adds a machine"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from meshnode.cli.common.output import print_line
 from meshnode.core.host.private_files import private_opener
-from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.saved_mesh import SavedMesh, mesh_directory
 from meshnode.errors import ConfigError, MeshError
 
 #: A larger log is moved to `node.log.1` before the node starts.
@@ -40,8 +40,8 @@ def fatal_error(path: Path, offset: int) -> str | None:
 
 def print_node_log(*, follow: bool) -> None:
     """Print the log as text. follow: keep printing, also across restarts."""
-    saved = load_saved_mesh()
-    if saved is None or not saved.log_file.exists():
+    saved = SavedMesh(mesh_directory())  # a first `up` that failed has left only its log
+    if not saved.log_file.exists():
         raise MeshError("no node of `meshnode up` or `join` has a log here; for a job's output: meshnode logs last")
     for line in _lines(saved.log_file, follow=follow):
         for part in readable(line).split("\n"):

@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import os
 import plistlib
-import re
 import subprocess
 import sys
 from abc import ABC, abstractmethod
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.setup.environment import SESSION_VARIABLES, setup_variables
 from meshnode.core.host.atomic_files import OWNER_ONLY, write_atomic
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, SavedMesh
 from meshnode.core.host.user_directories import home, state_dir, unix_user
@@ -28,7 +28,7 @@ SYSTEMD_RUNNING = Path("/run/systemd/system")
 SYSTEM_UNITS = Path("/etc/systemd/system")
 #: The time to stop, beyond the node's drain timeout.
 STOP_MARGIN_S = 30
-_INHERITED = re.compile(r"HOME|PYTHONPATH|(?i:all_proxy)|XDG_(CACHE|CONFIG|DATA|STATE)_HOME|(MESHNODE|PIP|UV)_\w+")
+_WITHOUT = "leave out --service (if it is saved: `meshnode up --unset service`)"
 
 
 class Service(ABC):
@@ -71,8 +71,8 @@ class SystemdService(Service):
         """Raise ConfigError unless systemd runs here."""
         if not SYSTEMD_RUNNING.is_dir():
             raise ConfigError(
-                "--service needs systemd or launchd, and neither runs here; leave it out, or have your supervisor "
-                "run `meshnode up --foreground`"
+                "--service needs systemd or launchd, and neither runs here; run `meshnode up --unset service`, or "
+                "have your supervisor run `meshnode up --foreground`"
             )
 
     def install(self, command: Sequence[str], config: Config) -> None:
@@ -179,17 +179,9 @@ def service_for(saved: SavedMesh, *, install: bool) -> Service | None:
 
 
 def service_environment(saved: SavedMesh, config: Config) -> Mapping[str, str]:
-    """Return the variables of this shell that the node needs: its settings, its models' keys, and those for jobs."""
-    from meshnode.core.config.models import settings_of
-    from meshnode.core.config.vendors import VENDORS
-    from meshnode.jobs.workspace import HOST_VARIABLES
-
-    names = {*HOST_VARIABLES, *filter(_INHERITED.fullmatch, os.environ)}
-    for model in settings_of(config).values():
-        names.update(model.header_env.values(), filter(None, (server.key_env for server in model.servers())))
-    for vendor in config.providers:
-        names.update(VENDORS[vendor].base_variables)
-    inherited = {name: os.environ[name] for name in sorted(names) if name in os.environ}
+    """Return the variables of this process that the node needs: those of its setup, and those of the session."""
+    session = {name: value for name, value in sorted(os.environ.items()) if SESSION_VARIABLES.fullmatch(name)}
+    inherited = session | setup_variables(config, os.environ)
     return inherited | {DIRECTORY_VARIABLE: str(saved.directory)}
 
 
@@ -207,14 +199,14 @@ def _write(path: Path, content: bytes, mode: int) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(path, content, mode=mode)
     except OSError as error:
-        raise MeshError(f"{path}: {error.strerror}; make it writable, or leave out --service") from None
+        raise MeshError(f"{path}: {error.strerror}; make it writable, or {_WITHOUT}") from None
 
 
 def _run(*command: str) -> None:
     try:
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise MeshError(f"cannot run {command[0]}: {error.strerror}; leave out --service") from None
+        raise MeshError(f"cannot run {command[0]}: {error.strerror}; {_WITHOUT}") from None
     if done.returncode:
         reason = done.stderr.strip() or f"exit code {done.returncode}"
-        raise MeshError(f"`{' '.join(command)}` failed ({reason}); fix that, or leave out --service")
+        raise MeshError(f"`{' '.join(command)}` failed ({reason}); fix that, or {_WITHOUT}")

@@ -107,7 +107,7 @@ def node_config(saved: SavedMesh) -> Config:
         settings["accept_apps"] = saved.directory / "apps"
     config = load(file, **settings)
     if config.role == "client":
-        return config
+        return config.model_copy(update={"accept_apps": None})  # the host's settings file may have it
     wildcard = "::" if any(seed.startswith("[") for seed in config.seeds) else "0.0.0.0"
     defaults = {"bind": wildcard, "discover_models": True}
     return load(file, **settings, **{name: on for name, on in defaults.items() if config.sources[name] == "default"})

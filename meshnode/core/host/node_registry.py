@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.build import installed_build
 from meshnode.core.host.saved_mesh import REGISTRATION_FILE, load_saved_mesh, mesh_directory
 from meshnode.core.host.user_directories import home
 from meshnode.core.text.text_files import read_text
@@ -40,6 +41,7 @@ class LocalNode(NamedTuple):
 
     model_key: the API key of its model gateway, or None if unknown.
     tls_fingerprint: the SHA-256 hash of a local node's TLS certificate.
+    build: a local node's `installed_build` when it started. None for a node of an earlier release.
     """
 
     http: str
@@ -52,6 +54,7 @@ class LocalNode(NamedTuple):
     model_key: str | None = None
     tls: bool = False
     tls_fingerprint: str | None = None
+    build: str | None = None
 
     @property
     def url(self) -> str:
@@ -71,7 +74,7 @@ def registered(
     """Register a node for the duration of the block. `ready` is the `--ready-file` record."""
     path = path or _nodes_dir() / f"{ready['node_id']}.json"
     secret = {"token": token, "model_key": model_key, "model_key_file": model_key_file and str(model_key_file)}
-    write_private(path, {**ready, **secret, "started": process_start(int(ready["pid"]))})
+    write_private(path, {**ready, **secret, "build": installed_build(), "started": process_start(int(ready["pid"]))})
     try:
         yield path
     finally:
@@ -90,7 +93,7 @@ def running() -> list[LocalNode]:
             if path in entries:  # a saved mesh may be in a home directory that other hosts share
                 path.unlink(missing_ok=True)
         elif record.get("http"):
-            names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint")
+            names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint", "build")
             values = {field: record.get(field) for field in names}
             if record.get("model_key_file"):  # the key may have been rotated since the node started
                 with contextlib.suppress(ConfigError):

@@ -6,6 +6,7 @@ It is one owner-only directory, $MESHNODE_MESH_DIR, else $XDG_STATE_HOME/meshnod
     mesh.json    the settings of this machine's node    data/    the node's data directory
     mesh.key     the mesh key                           apps/    jobs and pushed apps
     node.log     the node's log                         node.json, process.json: the running node
+    environment.json    the node's variables, such as API keys
 
 Commands read it at start-up, so this module imports nothing slow.
 """
@@ -31,7 +32,8 @@ MESH_WIDE_SETTINGS = ("gossip_profile", "gossip_transport")
 #: The node's entry in the registry. It is here because the runtime directory may be deleted when the user logs out.
 REGISTRATION_FILE = "node.json"
 _FILE = "mesh.json"
-_CONTENTS = (_FILE, "mesh.key", "data", "apps", "node.log", "node.log.1")
+_VARIABLES_FILE = "environment.json"
+_CONTENTS = (_FILE, _VARIABLES_FILE, "mesh.key", "data", "apps", "node.log", "node.log.1")
 _MAX_SEEDS = 8
 
 
@@ -40,11 +42,15 @@ class SavedMesh:
     """A saved mesh. `settings` holds the flags of its node by setting name, as JSON values.
 
     working_directory: the node's, in which it imports its app and resolves relative paths.
+    is_service: whether it runs under a service manager, also while `down` has removed the service.
+    variables: the node's environment variables. None until they are saved, which earlier releases did not do.
     """
 
     directory: Path
     settings: Mapping[str, Any] = field(default_factory=dict)
     working_directory: str | None = None
+    is_service: bool = False
+    variables: Mapping[str, str] | None = field(default=None, repr=False)
 
     @property
     def key_file(self) -> Path:
@@ -60,6 +66,11 @@ class SavedMesh:
     def log_file(self) -> Path:
         """The node's log."""
         return self.directory / "node.log"
+
+    @property
+    def variables_file(self) -> Path:
+        """The file that holds `variables`."""
+        return self.directory / _VARIABLES_FILE
 
     @property
     def mesh_id(self) -> str | None:
@@ -79,11 +90,12 @@ class SavedMesh:
         return {"seeds": tuple(seeds)[:_MAX_SEEDS], "key_file": self.key_file, **shared}
 
     def save(self) -> None:
-        """Write `mesh.json`, creating the directory. Raises ConfigError."""
+        """Write the settings and the variables, creating the directory. Raises ConfigError."""
         content = {"settings": dict(self.settings), "working_directory": self.working_directory}
         self.create_directory()
         with self._writing():
-            write_atomic(self.directory / _FILE, f"{json.dumps(content, indent=2)}\n".encode())
+            write_atomic(self.variables_file, _encoded(self.variables or {}))
+            write_atomic(self.directory / _FILE, _encoded(content | {"service": self.is_service}))
 
     def create_directory(self) -> None:
         """Create the directory unless it exists. Raises ConfigError."""
@@ -94,6 +106,7 @@ class SavedMesh:
         """Undo `save`. Raises ConfigError."""
         with self._writing():
             (self.directory / _FILE).unlink(missing_ok=True)
+            self.variables_file.unlink(missing_ok=True)
 
     def archive(self, name: str) -> Path:
         """Move the settings, key, data and log into a new subdirectory, and return it. Raises ConfigError."""
@@ -137,14 +150,33 @@ def load_saved_mesh() -> SavedMesh | None:
         path = mesh_directory() / _FILE
     except ConfigError:  # this user has no home directory
         return None
+    match content := _read(path):
+        case None:
+            return None
+        case {"settings": dict(settings), "working_directory": str() | None as working_directory}:
+            variables = _read(path.with_name(_VARIABLES_FILE))
+            if not all(isinstance(value, str) for value in (variables or {}).values()):
+                raise _damaged(path.with_name(_VARIABLES_FILE))
+            return SavedMesh(path.parent, settings, working_directory, content.get("service") is True, variables)
+    raise _damaged(path)
+
+
+def _read(path: Path) -> dict[str, Any] | None:
     try:
-        match json.loads(path.read_bytes()):
-            case {"settings": dict(settings), "working_directory": str() | None as working_directory}:
-                return SavedMesh(path.parent, settings, working_directory)
+        if isinstance(content := json.loads(path.read_bytes()), dict):
+            return content
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
         raise ConfigError(f"saved mesh {path}: {error.strerror}; make it readable") from None
     except (ValueError, RecursionError):
         pass
-    raise ConfigError(f"saved mesh {path} is damaged; remove the file and run `meshnode up` or `meshnode join` again")
+    raise _damaged(path)
+
+
+def _damaged(path: Path) -> ConfigError:
+    return ConfigError(f"saved mesh {path} is damaged; remove the file and run `meshnode up` or `meshnode join` again")
+
+
+def _encoded(content: Mapping[str, Any]) -> bytes:
+    return f"{json.dumps(dict(content), indent=2)}\n".encode()

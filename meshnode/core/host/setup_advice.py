@@ -1,0 +1,101 @@
+"""Words the advice to change a node's setup, for the way in which the node was started.
+
+A node of `meshnode up` or `join` has saved flags and usually no settings file, so its advice is a command to run. A
+node of `meshnode start`, or one inside a program, is started again by whoever runs it. Advice about other hosts assumes
+that they are run like this one.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Literal
+
+from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.errors import ConfigError
+
+Subject = Literal["it", "the node", "this node", "one", "a node", "hosts", "them"]
+
+_WHERE: dict[Subject, str] = {
+    "it": "on its machine",
+    "the node": "on the node's machine",
+    "this node": "on its machine",
+    "one": "on a host",
+    "a node": "on a host",
+    "hosts": "on the hosts",
+    "them": "on each host",
+}
+_is_started_by_hand = False
+
+
+def note_started_by_hand() -> None:
+    """Record that this process is `meshnode start`, whose node is not the saved mesh's."""
+    global _is_started_by_hand
+    _is_started_by_hand = True
+
+
+def uses_up() -> bool:
+    """Return whether this process is the node of `meshnode up` or `join`, or runs on a machine that has one."""
+    with suppress(ConfigError):
+        return not _is_started_by_hand and load_saved_mesh() is not None
+    return False
+
+
+def start_with(flags: str, subject: Subject = "it") -> str:
+    """Return how to give a node flags of `meshnode start`."""
+    if not uses_up():
+        return f"start {subject} with {flags}"
+    flags = flags.replace("--mesh-key FILE ", "").replace("--accept-apps DIR", "--accept-apps")  # `up` provides both
+    return f"run `meshnode up {flags}` {_WHERE[subject]}"
+
+
+def restart(subject: Subject = "the node") -> str:
+    """Return how to restart a node."""
+    return f"run `meshnode restart` {_WHERE[subject]}" if uses_up() else f"restart {subject}"
+
+
+def stop_holder() -> str:
+    """Return how to free a data directory that a node uses."""
+    return "stop it with `meshnode down`, or" if uses_up() else "stop it or"
+
+
+def add_node() -> str:
+    """Return how to add a node to the mesh."""
+    return "add one with `meshnode invite`" if uses_up() else "start one with a --seed"
+
+
+def offer_models(vendor: str = "openai") -> str:
+    """Return how to give a mesh its first model."""
+    if uses_up():
+        return f"{start_with(f'--provider {vendor}', 'one')}, or for your own server, `meshnode up --model NAME=URL`"
+    return f"start one with --model NAME=URL, --provider {vendor} or --models FILE"
+
+
+def correct_key(key_env: str | None, key_file: str | None) -> str:
+    """Return how to replace an API key that a model server has rejected."""
+    if key_file is not None:
+        return f"correct the key in {key_file} on that node, then run `meshnode models reload` there"
+    then = "run `meshnode up` there" if uses_up() else "restart the node"
+    return f"export the right {key_env} on that node's machine, then {then}"
+
+
+def correct_unknown_key(node: str, section: str) -> str:
+    """Return how to replace a rejected API key whose source only its node knows."""
+    if not uses_up():
+        return f"correct key_file or key_env in {section}"
+    return f"export the right one on {node}, or correct its key file, then run `meshnode up` there"
+
+
+def correct_model() -> str:
+    """Return what to check if a server lacks a model that no settings file describes."""
+    return "check the model's name, or correct the server's base URL"
+
+
+def set_price(model: str) -> str:
+    """Return how to give a model a price."""
+    advice = f"set price_input and price_output in [models.{model}]"
+    return f"{advice} of a TOML file, and {start_with('--models FILE')}" if uses_up() else advice
+
+
+def free_base_port(port: int) -> str:
+    """Return what to do about a base TCP port that another program uses."""
+    return f"stop that program and {restart()}, or {start_with(f'--port {port + 10}', 'the node')}"
