@@ -13,6 +13,7 @@ import structlog
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
 from meshnode.core.audit import current_actor, current_user
+from meshnode.core.host.setup_advice import set_price
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
@@ -267,7 +268,7 @@ class RunHandle:
         await self._control("delete")
 
     async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
-        raise InvalidInput(f"only a job takes prices; set price_input and price_output in [models.{min(prices)}]")
+        raise InvalidInput(f"only a job takes prices; {set_price(min(prices))}")
 
     async def _wait_until_inactive(self, timeout_s: float | None) -> RunRecord:
         changed = asyncio.Event()

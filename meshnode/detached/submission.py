@@ -220,7 +220,7 @@ class Submitter:
     async def _check_program(self, program: str, metric: Metrics, state: bytes | None, tags: Mapping[str, str]) -> None:
         """Have a node build the program and look up the metric, without running either."""
         if not self._placement.candidates():
-            raise Unreachable("a detached run needs a node that outlives this process; run `meshnode start`")
+            raise Unreachable("a detached run needs a node that outlives this process; run `meshnode up` on a host")
         members = self._mesh.members()
         offered = sorted({name for one in members for name in one.programs if still_offers(one, name, {})})
         if program not in offered:
@@ -239,7 +239,7 @@ class Submitter:
                 await BuildOnly(self._mesh, program, [{}], settings).run()
 
     async def _choose_copies(self, placement: Placement) -> tuple[Copy, ...]:
-        failure: MeshError = Unreachable("no node can store the run; run `meshnode start`")
+        failure: MeshError = Unreachable("no node can store the run; run `meshnode up` on a host")
         for member in placement.candidates():
             try:
                 info = await placement.store_of(member)

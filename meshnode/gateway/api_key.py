@@ -17,6 +17,7 @@ import structlog
 from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.node_registry import SHARED_KEY_OFF, read_shared_key
+from meshnode.core.host.setup_advice import start_with
 from meshnode.core.host.user_directories import state_dir
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import ConfigError
@@ -54,7 +55,7 @@ class SharedKey:
     def replace(self, key: str | None) -> None:
         """Store a new key, or switch the key off. Raises ConfigError."""
         if self.file is None:
-            raise ConfigError("this node's shared key is not in a regular file; start it with --model-key-file FILE")
+            raise ConfigError(f"this node's shared key is not in a regular file; {start_with('--model-key-file FILE')}")
         try:
             write_atomic(self.file.resolve(), f"{key or SHARED_KEY_OFF}\n".encode())
         except OSError as error:

@@ -30,6 +30,7 @@ from meshnode.gateway.revocation import RevocationWatcher
 from meshnode.gateway.stored_response_calls import STORED_RESPONSE, stored_response_call, with_issuer
 from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
+from meshnode.models.responses.error_messages import ADVICE
 from meshnode.models.responses.status import reports_error
 from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of
 from meshnode.models.routing.advertisements import no_such_model
@@ -44,7 +45,7 @@ _PASSED_ON = (b"anthropic-version", b"anthropic-beta", b"openai-beta")
 #: Prefixes of response headers forwarded to the client.
 _PASSED_BACK = (
     "retry-after", "x-ratelimit-", "anthropic-ratelimit-", "request-id", "x-request-id", "x-should-retry", "openai-",
-    "x-meshnode-cache", "x-meshnode-estimated", "x-meshnode-ignored-tools", VERDICT, "age",
+    "x-meshnode-cache", "x-meshnode-estimated", "x-meshnode-ignored-tools", VERDICT, ADVICE, "age",
 )  # fmt: skip
 _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
 _JSON = (b"content-type", b"application/json")
@@ -252,7 +253,7 @@ class ResponseWriter:
             # The node's upstream key was rejected, not the client's. Hide the body, which may quote it.
             error = RemoteError(
                 f"the model server of {answer.endpoint or 'this model'} rejected the node's API key ({answer.status}); "
-                "run `meshnode doctor` for details"
+                f"{answer.headers.get(ADVICE) or 'run `meshnode doctor` for details'}"
             )
             await self.fail(error, Verdict.KEY_REJECTED)
             return

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import structlog
 
 from consensus.machines.runs import Copy, RunRecord
+from meshnode.core.host.setup_advice import start_with
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.detached.placement import Placement, can_run_code
@@ -140,4 +141,4 @@ def no_host(mesh: Mesh, tags: dict[str, str]) -> str:
     which = "no host with these tags" if tags else "no host"
     if down := [one.name for one in mesh.members() if one.state != "alive" and can_run_code(one, tags)]:
         which = f"{', '.join(down[:5])} {'is' if len(down) == 1 else 'are'} down, and {which}"
-    return f"{which} accepts jobs; start one with `meshnode start --mesh-key FILE --accept-apps DIR{flags}`"
+    return f"{which} accepts jobs; {start_with(f'--mesh-key FILE --accept-apps DIR{flags}', 'one')}"

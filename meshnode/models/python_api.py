@@ -15,7 +15,7 @@ from meshnode.core.sse import DONE, SseParser, data_of
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, Overloaded, RemoteError, UnknownMethod
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
-from meshnode.models.responses.error_messages import format_upstream_error
+from meshnode.models.responses.error_messages import ADVICE, format_upstream_error
 from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of
 from meshnode.models.responses.verdicts import Verdict, verdict_of
 from meshnode.programs.tasks.observation import current_observer
@@ -118,7 +118,9 @@ def exception_for(answer: Answer, body: bytes) -> MeshError:
     busy = verdict is Verdict.BUSY
     again_s = float(headers.get(RETRY_AFTER_MS, 0)) / 1000 if busy else 0.0
     payload, tried_s = str(error.get("message") or error.get("detail") or ""), float(headers.get(TRIED_S, 0))
-    message = format_upstream_error(answer.endpoint, answer.status, payload, again_s=again_s, tried_s=tried_s)
+    message = format_upstream_error(
+        answer.endpoint, answer.status, payload, again_s=again_s, tried_s=tried_s, advice=headers.get(ADVICE, "")
+    )
     match verdict:
         case Verdict.INVALID | Verdict.UNSUPPORTED:
             return InvalidInput(message)

@@ -49,6 +49,7 @@ from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
+from meshnode.models.middleware.failure_advice import with_failure_advice
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.refused_runs import RefusedRuns
 from meshnode.models.remote_requests import RemoteJobRequests
@@ -400,8 +401,11 @@ class Models:
         return made
 
     def _build_server(self, name: str, settings: ModelSettings) -> Endpoint:
+        has_section = name in self._config.models or self._config.models_file is not None
+        advised = partial(with_failure_advice, settings=settings, has_section=has_section)
+
         def limited(throttle: Throttle) -> BackendMiddleware:
-            return lambda backend: with_limits(backend, name, settings, self.limits, self.spending, throttle)
+            return lambda backend: with_limits(advised(backend), name, settings, self.limits, self.spending, throttle)
 
         return Endpoint(name, settings, self._node_id, self._changed, limited)
 

@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 import structlog
 
+from meshnode.core.host.setup_advice import start_with
 from meshnode.detached.shipment import open_shipment, read_any_copy
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod, Unreachable
 from meshnode.jobs.reader import JobReader
@@ -78,7 +79,7 @@ class RunWorkers:
             return None
         if code.is_shipped:
             if self._config.accept_apps is None:
-                raise UnknownMethod("this host runs no shipped code; start it with --accept-apps DIR to allow it")
+                raise UnknownMethod(f"this host runs no shipped code; {start_with('--accept-apps DIR')} to allow it")
             return self.pools.use((code.files or code.run, code.app), partial(self._start_shipped, code, caller))
         if self._store is None:
             return None

@@ -14,6 +14,7 @@ from weakref import WeakSet
 import structlog
 from msgspec.structs import replace
 
+from meshnode.core.host.setup_advice import start_with
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
@@ -144,7 +145,7 @@ class TaskService:
     async def reload(self, _: Reload, __: Caller) -> Reloaded:
         """Reload the app in all workers. See `Reload` for errors."""
         if not self._offers or self._app is None:
-            raise InvalidInput("this node runs no programs; start one with --app and workers")
+            raise InvalidInput(f"this node runs no programs; {start_with('--app MODULE:ATTR --workers 1', 'one')}")
         if self._app.location is None:
             raise InvalidInput(
                 "this node's app was defined in its own process, not loaded from a file; change it there"
@@ -309,7 +310,9 @@ class TaskService:
 
     def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
         if self._app is None and self._config.role == "client":
-            return UnknownMethod("this client has no app to run it; connect(…, app=app), or start a node with --app")
+            return UnknownMethod(
+                f"this client has no app to run it; connect(…, app=app), or {start_with('--app MODULE:ATTR', 'a node')}"
+            )
 
         known = ", ".join(sorted(programs)) if self._app else "none, it was started without --app"
         hint = did_you_mean(program, programs, end=" ")

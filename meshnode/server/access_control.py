@@ -24,6 +24,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from consensus.machines.api_keys import ApiKey
 from meshnode.core.addresses import is_ip
 from meshnode.core.audit import acting_as
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import MeshError
 from meshnode.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential
 from meshnode.gateway.error_formats import Refused, status_of
@@ -202,7 +203,7 @@ class AccessControl:
                 return
             code, message = refusal
             if origin is not None and code != "wrong_host":
-                message += f"; to let this origin use the models, start the node with --model-origin {origin}"
+                message += f"; to let this origin use the models, {start_with(f'--model-origin {origin}', 'the node')}"
             await gateway.refuse(scope, send, code, message)
             return
         allowed = [(b"access-control-allow-origin", origin.encode("latin-1")), (b"vary", b"origin")]
@@ -231,7 +232,7 @@ class AccessControl:
         if host is None or not (any_host or self._is_ours(host)):
             return "wrong_host", (
                 "the Host header does not name this node; send a credential, use its IP address or localhost, or "
-                "start it with --http-host NAME"
+                f"{start_with('--http-host NAME')}"
             )
         origin = headers.one("origin")
         if origin is not None and origin.lower() not in (f"http://{host.lower()}", f"https://{host.lower()}"):

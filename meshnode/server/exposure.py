@@ -8,6 +8,7 @@ import msgspec
 
 from meshnode.core.addresses import is_loopback
 from meshnode.core.config.models import settings_of
+from meshnode.core.host.setup_advice import start_with
 from meshnode.core.text.redaction import url_secrets
 from meshnode.errors import ConfigError
 
@@ -28,7 +29,7 @@ def exposures(config: Config) -> list[Exposure]:
     found = []
     if config.http and config.http_read == "open" and not is_loopback(config.http_bind):
         problem = f"anyone who can reach HTTP on {config.http_bind} can read stored rows, variables, settings and /tap"
-        found.append(Exposure("HTTP reads", problem, "start the node with --http-read token"))
+        found.append(Exposure("HTTP reads", problem, start_with("--http-read token", "the node")))
     if (config.key_file is None or config.insecure) and (models := _models_with_keys(config)):
         others = "another Unix user on this machine" if is_loopback(config.bind) else "anyone who can reach it"
         problem = f"this node has no mesh key, so {others} can join and spend its provider key ({', '.join(models)})"

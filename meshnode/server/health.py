@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.core.host import failed_writes
+from meshnode.core.host.setup_advice import start_with
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.server.node_protocol import ServedNode
 from meshnode.storage.disk_space import why_full
@@ -77,7 +78,7 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     if is_slow:
         storage["problem"] = (
             f"the disk is slow: a sync takes {max(age_s, recent_s):.1f} s, which can delay the mesh's writes; move "
-            "--data-dir to a faster disk, or start this node with --voter never"
+            f"--data-dir to a faster disk, or {start_with('--voter never', 'this node')}"
         )
     return {"consensus": consensus, "storage": storage}
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,9 +13,11 @@ import click
 from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import mesh_options
-from meshnode.cli.connection.http_client import get_stream
+from meshnode.cli.connection.http_client import get, get_stream
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.atomic_files import AtomicFile
+from meshnode.core.host.join_settings import resolve_node_path
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 
 if TYPE_CHECKING:
@@ -58,10 +62,13 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
         raise _unwritable(file, error) from None
     for warning in end.warnings:
         print_status(f"warning: {warning}")
+    key_file = _key_file(node)
     if as_json:
-        print_json({"file": str(file), "bytes": size, "runs": end.runs, "warnings": end.warnings})
+        print_json({"file": str(file), "bytes": size, "runs": end.runs, "warnings": end.warnings, "key_file": key_file})
     else:
         print_status(f"{file} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
+        if key_file is not None:
+            print_status(f"a restored mesh also needs its key, which is not in the backup: keep a copy of {key_file}")
 
 
 @click.command()
@@ -70,7 +77,7 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
     "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path, file_okay=False),
-    help="The stopped node's data directory, or a new one [the `data_dir` setting].",
+    help="The stopped node's data directory, or a new one [the saved mesh's, or the `data_dir` setting].",
 )
 @click.option("--config", "config_file", metavar="FILE", type=PATH, help="The node's settings, as for `start`.")
 @runs_option
@@ -89,14 +96,19 @@ def restore(
     from meshnode.backup.restore import restore_backup, verify_backup
     from meshnode.cli.node.options import load
 
-    if not dry_run and (data_dir := data_dir or load(config_file).data_dir) is None:
-        raise ConfigError("a restore needs a data directory; name the node's with --data-dir")
+    saved = load_saved_mesh()
+    saved_dir = None if saved is None else saved.data_dir
+    own_dir = None if dry_run or data_dir else load(config_file).data_dir
+    if not dry_run and not (data_dir or own_dir or saved_dir):
+        raise ConfigError("a restore needs a data directory; name the node's, or a new one, with --data-dir")
     try:
         with file.open("rb") as opened:
             if not opened.seekable():
                 raise InvalidInput(f"{file} must be a regular file, because it is read twice")
             contents = verify_backup(opened)
             report = _describe(contents)
+            is_saved = saved is not None and saved.mesh_id == contents.header.mesh_id and config_file is None
+            data_dir = data_dir or (saved_dir if is_saved else own_dir or saved_dir)
             done = None if dry_run or data_dir is None else restore_backup(opened, contents, data_dir, url)
     except DamagedBackup as error:
         raise InvalidInput(f"{file} is not a usable backup, so nothing was changed: {error}") from None
@@ -117,7 +129,21 @@ def restore(
     print_status(f"{data_dir} holds a new epoch of mesh {report['mesh_id']} ({counts})")
     if done.aside is not None:
         print_status(f"its earlier state is kept in {done.aside}")
-    print_status(f"start the node with --data-dir {data_dir} and the mesh's key; the other nodes follow by themselves")
+    if saved_dir is not None and data_dir is not None and data_dir.resolve() == saved_dir.resolve():
+        print_status("start the node with `meshnode up`; the other nodes follow by themselves")
+    else:
+        flags = f"--data-dir {shlex.quote(str(data_dir))} --mesh-key KEYFILE"
+        print_status(
+            f"start the node with {flags}, as flags of `meshnode up` or `start`; the other nodes follow by themselves"
+        )
+
+
+def _key_file(connection: MeshConnection) -> str | None:
+    """Return the path of the mesh key on the machine of the node that made the backup, if the mesh has a key."""
+    with suppress(MeshError):  # the backup is complete without it
+        node = connection.any_node()
+        return resolve_node_path(get(node, "/config")["values"]["key_file"], node)
+    return None
 
 
 def _describe(contents: Contents) -> dict[str, Any]:

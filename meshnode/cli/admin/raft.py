@@ -14,6 +14,7 @@ from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
         print_json({"aside": str(aside) if aside is not None else None})
         return
     print_status(f"the old state is kept in {aside}" if aside is not None else "this node has no stored mesh state")
-    print_status("start the node with --seed HOST:PORT of the mesh that it should join")
+    print_status(f"to join a mesh, {start_with('--seed HOST:PORT', 'the node')}")
 
 
 @raft.command()

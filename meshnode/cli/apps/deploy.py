@@ -19,6 +19,8 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.node_registry import running
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.setup_advice import start_with
+from meshnode.core.text.redaction import secrets_of
 from meshnode.errors import AppError, MeshError
 
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ _tag = click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only ho
 def app() -> None:
     """Deploy an app's folder to other hosts.
 
-    Hosts opt in with `meshnode start --accept-apps DIR --app app:app`. The mesh must have a key.
+    Hosts opt in with `meshnode up --accept-apps --app app:app`.
     """
 
 
@@ -107,7 +109,7 @@ def list_hosts(node: MeshConnection, as_json: bool) -> None:
         rows = ((one["host"], one["version"] or "-", one["sender"] or "-", _when(one["at"])) for one in found)
         print_table(("host", "version", "sent by", "at"), rows)
     else:
-        print_status("no host accepts apps; start hosts with --accept-apps DIR --app app:app")
+        print_status(f"no host accepts apps; {start_with('--accept-apps DIR --app app:app', 'hosts')}")
 
 
 def describe_shipment(files: Sequence[File], excluded: list[str]) -> str:
@@ -127,6 +129,7 @@ def local_secrets(node: MeshConnection, *, dry_run: bool) -> ConfiguredSecrets:
     saved = load_saved_mesh()
     for key_file in filter(None, (node.key_file, None if saved is None else saved.key_file)):
         secrets.add_file(key_file)
+    secrets.values.update(secrets_of((saved and saved.variables) or {}))
     senders = set() if dry_run else {node.any_node()}
     for one in {*senders, *running()}:
         secrets.values.update(filter(None, (one.token, one.model_key)))

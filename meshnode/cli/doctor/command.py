@@ -16,16 +16,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import click
 
 from meshnode.cli.common.options import json_option
-from meshnode.cli.common.output import print_json, print_table
+from meshnode.cli.common.output import print_json, print_table, result_stream
 from meshnode.cli.connection.flags import tls_ca_option
 from meshnode.cli.connection.http_client import get
-from meshnode.cli.doctor.findings import DoctorCheck
+from meshnode.cli.doctor.findings import DoctorCheck, print_checks
 from meshnode.cli.doctor.keys import check_exposure, check_keys, keys_of
 from meshnode.cli.doctor.routes import check_absent, check_routes
 from meshnode.cli.monitoring.status import details
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
 from meshnode.core.host.node_registry import find, running, runtime_dir
+from meshnode.core.host.setup_advice import free_base_port, start_with
 from meshnode.core.host.user_directories import state_dir
 from meshnode.errors import ConfigError, MeshError
 
@@ -82,6 +83,8 @@ def doctor(
     ]
     if as_json:
         print_json({"ok": all(check.ok for check in checks), "checks": [check.to_json() for check in checks]})
+    elif result_stream().isatty():
+        print_checks(checks)
     else:
         rows = (
             (
@@ -111,8 +114,7 @@ def _check_host() -> Iterator[DoctorCheck]:
     name = socket.gethostname()
     found = _resolve(name)
     if isinstance(found, str):
-        advice = f"others can't reach {name} by name: start with --advertise and an IP address, or add it to DNS"
-        yield DoctorCheck("own name", False, f"{name}: {found}", advice)
+        yield DoctorCheck("own name", True, f"{name}: {found}; nodes reach each other by address")
     else:
         yield DoctorCheck("own name", True, f"{name} is {', '.join(found)}")
 
@@ -212,7 +214,8 @@ def _node(
     except MeshError as error:
         return [DoctorCheck(found.name or found.http, False, str(error), "see its log")], []
     checks = [
-        _check_component(f"{found.name or found.http}: {name}", part) for name, part in health["components"].items()
+        _check_component(f"{found.name or found.http}: {name}", part, found)
+        for name, part in health["components"].items()
     ]
     key_file = keys.usable_file(given)
     checks += _own_name(found, members)
@@ -233,11 +236,14 @@ def _node(
     return checks, [UnreachableMember(one["address"], f"{one['name']} ({one['state']})", theirs) for one in dialable]
 
 
-def _check_component(title: str, part: dict[str, Any]) -> DoctorCheck:
+def _check_component(title: str, part: dict[str, Any], node: LocalNode) -> DoctorCheck:
     """Convert a component's health to a check."""
     from meshnode.core.host.failed_writes import ADVICE
 
     result = details(part)
+    if "cannot_relay" in part:
+        advice = free_base_port(split_address(node.gossip)[1]) if node.gossip else "run `meshnode doctor` there"
+        return DoctorCheck(title, False, f"{part['cannot_relay']}, so no machine can join through this node", advice)
     if "outbound_only" in part and part.get("status") == "ok":
         shown = f"outbound-only through TCP {part['relay']}, because {part['outbound_only']}"
         advice = "" if "--outbound-only" in shown else "if peers should dial it, open those ports or set --advertise"
@@ -284,7 +290,7 @@ def _own_address(
 
     name = f"{node.name or node.http}: advertised address"
     advice = (
-        "others use it to reach this node: start it with --advertise HOST[:PORT], using this machine's "
+        f"others use it to reach this node: {start_with('--advertise HOST[:PORT]')}, using this machine's "
         f"address or its public one; behind NAT, check with `meshnode doctor {address}` on another "
         "machine"
     )
@@ -353,7 +359,7 @@ def _check_address(address: str, key_file: Path | None, name: str = "") -> Itera
             silent = replace(silent, advice="start the node, or correct the address", shown=shown)
         yield silent
     for (channel, target), failure in zip(channels.items(), failures, strict=True):
-        advice = f"allow TCP to {target}; if others cannot reach that address, start with --advertise"
+        advice = f"allow TCP to {target}; if others cannot reach that address, {start_with('--advertise HOST')}"
         yield DoctorCheck(
             f"{title}: {channel}, TCP {target}",
             not failure,
@@ -450,7 +456,7 @@ def _advertised(
 
     name = f"{title}: advertised address"
     advertised_host, advertised_port = split_address(result.address)
-    advice = f"start it with --advertise {host}, or another address by which all nodes reach it"
+    advice = f"{start_with(f'--advertise {host}')}, or another address by which all nodes reach it"
     targets = _resolve(advertised_host)
     if isinstance(targets, str):
         return DoctorCheck(name, False, f"{result.address}: {targets}", advice)

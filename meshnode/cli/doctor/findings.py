@@ -1,9 +1,16 @@
-"""The result type of `meshnode doctor`."""
+"""The result type of `meshnode doctor`, and its display in a terminal."""
 
 from __future__ import annotations
 
+import textwrap
+from collections.abc import Iterable
 from dataclasses import dataclass
+from shutil import get_terminal_size
 from typing import Any
+
+from meshnode.cli.common.output import print_line
+
+_INDENT = " " * len("PROBLEM  ")
 
 
 @dataclass(frozen=True)
@@ -29,3 +36,15 @@ class DoctorCheck:
     def to_json(self) -> dict[str, Any]:
         """Return the fields for `--json`."""
         return {"check": self.check, "ok": self.ok, "found": self.found, "advice": self.advice}
+
+
+def print_checks(checks: Iterable[DoctorCheck]) -> None:
+    """Print checks as a wrapped list, since a table's columns would cut addresses and commands short."""
+    wrapper = textwrap.TextWrapper(max(get_terminal_size().columns, 20), break_on_hyphens=False)
+    wrapper.initial_indent = wrapper.subsequent_indent = _INDENT
+    for check in checks:
+        if check.shown != "":
+            first, *rest = wrapper.wrap(f"{check.check}: {check.shown or check.found}")
+            print_line(f"{check.status:<{len(_INDENT)}}{first.lstrip()}")
+            for line in (*rest, *wrapper.wrap(check.advice and f"-> {check.advice}")):
+                print_line(line)

@@ -10,6 +10,7 @@ from meshnode.cli.connection.http_client import get
 from meshnode.cli.doctor.findings import DoctorCheck
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import ConfigError, MeshError
 
 
@@ -91,7 +92,7 @@ def _check_key_files(one: NodeKeys, given: Path | None) -> DoctorCheck | None:
             return None
         advice = (
             f"pass its own file, {one.file}, with --mesh-key (or MESHNODE_KEY_FILE); or, to use the "
-            f"other key, start it with --mesh-key {given}"
+            f"other key, {start_with(f'--mesh-key {given}')}"
         )
         return DoctorCheck(title, False, f"{uses}, and {given} has {', '.join(held)}", advice)
     if one.node.pid is None:

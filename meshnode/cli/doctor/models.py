@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.doctor.findings import DoctorCheck
 from meshnode.core.config.vendors import WILDCARDS
+from meshnode.core.host.setup_advice import correct_unknown_key
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def _to_check(one: dict[str, Any]) -> DoctorCheck:
     section = f"[models.{one['model']}] on {one['node']}"
     advice = {
         0: f"start its model server, or correct `base` in {section}",
-        401: f"its key is wrong: correct key_file or key_env in {section}",
+        401: f"its key is wrong: {correct_unknown_key(one['node'], section)}",
         402: f"fix it in {section}, then run `meshnode models reload` there",
         403: f"its key may not use this model: correct key_file, key_env or model in {section}",
         404: f"the server has no such model or path: correct `model` or `base` in {section}",

@@ -64,7 +64,9 @@ class InProcessProgramClient(ProgramClient):
         except MeshError as error:
             if error.reason != Reason.NO_LOCAL_NODE:
                 raise
-            raise click.BadParameter("needs a running node; start one, or add --seed", param_hint="--detach") from None
+            raise click.BadParameter(
+                "needs a running node; run `meshnode up`, or add --seed", param_hint="--detach"
+            ) from None
 
     def input_files(self) -> Sequence[Path | None]:
         """Return the files of the node's configuration."""

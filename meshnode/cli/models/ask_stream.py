@@ -46,8 +46,9 @@ def _response_error(response: http.client.HTTPResponse, took_s: float) -> MeshEr
     with suppress(ValueError):
         again_s = float(response.getheader("retry-after-ms", "0")) / 1000
     error = _error(payload, "")
+    advice = response.getheader(error_messages.ADVICE, "")
     text = error_messages.format_upstream_error(
-        endpoint, response.status, _message(payload), again_s=again_s, tried_s=took_s
+        endpoint, response.status, _message(payload), again_s=again_s, tried_s=took_s, advice=advice
     )
     return error_of(error.code, text)
 

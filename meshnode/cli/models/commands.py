@@ -15,6 +15,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.models.api_keys import key
 from meshnode.cli.models.limits import limit
 from meshnode.core.host.node_registry import LocalNode, model_key_from_environment
+from meshnode.core.host.setup_advice import offer_models, restart
 from meshnode.errors import MeshError
 
 
@@ -33,7 +34,7 @@ def models(ctx: click.Context, node: MeshConnection, as_json: bool) -> None:
         columns = ("model", "node", "state", "#in flight", "#first token", "#tokens/s", "#answered", "#errors")
         print_table(columns, map(_row, found))
     else:
-        print_status("no node offers a model; start one with --model NAME=URL, or with --models FILE")
+        print_status(f"no node offers a model; {offer_models()}")
 
 
 @models.command()
@@ -72,7 +73,7 @@ def reload(node: MeshConnection, as_json: bool) -> None:
     """
     found = post(node, "/models/reload")
     if not isinstance(found, dict):
-        raise MeshError("this node runs an earlier release that cannot reload its models: restart it")
+        raise MeshError(f"this node runs an earlier release that cannot reload its models: {restart('it')}")
     if as_json:
         print_json(found)
     else:

@@ -12,6 +12,7 @@ from meshnode.cli.common.output import print_json, print_pairs, print_status, pr
 from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.setup_advice import start_with
 
 _on = host_option("The node, by name or id [the local node, or the seed].")
 
@@ -118,7 +119,7 @@ def programs(node: MeshConnection, as_json: bool) -> None:
                 formatted = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
                 print_status(f"{one['name']} comes from {len(versions)} versions of the app: {formatted}")
     else:
-        print_status("no node has a program; start one with: meshnode start --app MODULE:ATTR")
+        print_status(f"no node has a program; {start_with('--app MODULE:ATTR', 'one')}")
 
 
 @click.command()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.setup_advice import uses_up
 from meshnode.errors import ConfigError
 from meshnode.mesh import Member
 
@@ -30,12 +31,10 @@ def startup_warnings(
 
 def port_conflict_hint(local_nodes: Iterable[LocalNode]) -> str:
     """Return a hint for a port conflict, which usually means that the user wants a second local node."""
-    node = next(iter(local_nodes), None)
-    return (
-        f"; {node.name} is running here: add another node with --port 0 --seed {node.gossip}"
-        if node is not None
-        else ""
-    )
+    if (node := next(iter(local_nodes), None)) is None:
+        return ""
+    advice = "`meshnode leave` stops it" if uses_up() else f"add another node with --port 0 --seed {node.gossip}"
+    return f"; {node.name} is running here: {advice}"
 
 
 def reject_http_seeds(seeds: Iterable[str], local_nodes: Iterable[LocalNode]) -> None:

@@ -81,7 +81,8 @@ class Issuer:
     def _create(self, request: CreateInvitation, _caller: Caller) -> tuple[Invitation, str]:
         me = self._mesh.me
         if not self._is_listening or me.outbound_only:
-            raise Unreachable(f"{me.name} does not listen on its base TCP port; run `meshnode invite` on another node")
+            advice = "run `meshnode invite` on another node, or `meshnode doctor` on this one"
+            raise Unreachable(f"{me.name} does not listen on its base TCP port; {advice}")
         if self._security.read_keys().authority is not None:
             raise InvalidInput(
                 "this mesh admits certified nodes only, which a token cannot add; see `meshnode ca sign`"

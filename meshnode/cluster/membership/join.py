@@ -45,6 +45,7 @@ from meshnode.cluster.membership.zmtp_greeting import mechanism_at
 from meshnode.core.addresses import split_address
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 
 _ANSWER_S = 0.6  # timeout of one join request
@@ -179,7 +180,7 @@ class SeedJoiner(msgspec.Struct):
                 self._enter_s *= 2
             if (elsewhere := await self._mismatched_address(seed, answer)) is not None:
                 message = f"the seed responds, but not at its advertised address {elsewhere}"
-                raise Refused(f"{message}; start it with --advertise HOST", final=False) from None
+                raise Refused(f"{message}; {start_with('--advertise HOST')}", final=False) from None
             if isinstance(error, MeshError):
                 raise
             raise Refused("the seed responds to gossip, but not on its coordination channel", final=False) from None
@@ -379,7 +380,7 @@ def _reachable(contact: SeedContact, attempts: Sequence[SocketAddress]) -> SeedC
     except (msgspec.MsgspecError, ConfigError, ValueError):
         return contact  # a host name, or malformed data that `read_answer` rejects
     if is_loopback and not contact.over_tcp and not any(_is_loopback(address) for address in attempts):
-        message = f"the seed advertises the loopback address {host}; start it with --advertise HOST"
+        message = f"the seed advertises the loopback address {host}; {start_with('--advertise HOST')}"
         raise Refused(message, final=True)
     return contact
 

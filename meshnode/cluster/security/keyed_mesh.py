@@ -22,6 +22,7 @@ from meshnode.cluster.security.peer_allowlist import PeerAllowlist
 from meshnode.core.audit import audit
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.setup_advice import restart
 from meshnode.core.node_identity import REVOKED_FILE, Identity
 from meshnode.errors import ConfigError, StorageError
 
@@ -115,7 +116,7 @@ class MeshSecurity:
         """
         content = load_keys(self._path)
         if content.authority != self._ca:
-            raise ConfigError(f"{self._path} names another certificate authority; restart the node to change it")
+            raise ConfigError(f"{self._path} names another certificate authority; {restart()} to change it")
         membership = self._membership
         assert membership is not None, "reload requires a running node"
         revocations = _revocations(content.revoked, self._ca)

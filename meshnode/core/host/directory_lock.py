@@ -6,6 +6,7 @@ import fcntl
 import os
 from pathlib import Path
 
+from meshnode.core.host.setup_advice import stop_holder
 from meshnode.errors import DirectoryInUse
 
 #: The node's lock, and the log's lock, which is the only one that release 0.1.0 takes.
@@ -24,7 +25,7 @@ def refuse_if_in_use(data_dir: Path) -> None:
         except BlockingIOError:
             holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
             raise DirectoryInUse(
-                f"{data_dir}: in use by process {holder or 'unknown'}; stop it or choose another data directory"
+                f"{data_dir}: in use by process {holder or 'unknown'}; {stop_holder()} choose another data directory"
             ) from None
         except OSError:  # the file system has no locks; the writer reports that
             continue

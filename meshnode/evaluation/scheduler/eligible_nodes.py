@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from meshnode.core.host.setup_advice import add_node, start_with
 from meshnode.errors import (
     InvalidInput,
     MeshError,
@@ -71,7 +72,7 @@ def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping
     """Build an error that explains why no member is eligible and how to fix it."""
     nodes = [member for member in others if member.state == "alive" and member.role == "node"]
     if not nodes:
-        return Unreachable("no other node is alive in this mesh; start one with a --seed, or evaluate locally")
+        return Unreachable(f"no other node is alive in this mesh; {add_node()}, or evaluate locally")
     able = [member for member in nodes if program in member.programs]
     if not able:
         known = ", ".join(sorted({name for member in nodes for name in member.programs})) or "no program at all"
@@ -84,7 +85,7 @@ def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping
             ", unless the node is draining"
         )
     wanted = ", ".join(f"{key}={value}" for key, value in tags.items())
-    return Unreachable(f"no node that has {program!r} is tagged {wanted}; start one with --tag {wanted}")
+    return Unreachable(f"no node that has {program!r} is tagged {wanted}; {start_with(f'--tag {wanted}', 'one')}")
 
 
 def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> Failure:

@@ -11,6 +11,7 @@ from typing import Any
 import dspy
 import structlog
 
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import MeshError
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.cache import MeshCache, share, unshare
@@ -40,7 +41,7 @@ class SharedCache:
         self._timeout_s = timeout_s
         self._service = LmCache(mesh, None, timeout_s=timeout_s)
         if not self._service.holders():
-            log.warning("no node of this mesh shares a cache; start them with, for example, --lm-cache 64MiB")
+            log.warning(f"no node of this mesh shares a cache; {start_with('--lm-cache 64MiB', 'them')}")
         with _lock:
             self._cache: MeshCache = share(self)
 

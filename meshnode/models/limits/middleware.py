@@ -12,6 +12,7 @@ import structlog
 from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.vendors import vendor_of
+from meshnode.core.host.setup_advice import set_price
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
 from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
@@ -51,7 +52,7 @@ def warn_without_price(name: str, settings: ModelSettings) -> None:
 
 
 def _unpriced(name: str) -> str:
-    return f"a budget applies but the price of {name} is unknown: set price_input and price_output in [models.{name}]"
+    return f"a budget applies but the price of {name} is unknown: {set_price(name)}"
 
 
 def price_advice(name: str) -> str:

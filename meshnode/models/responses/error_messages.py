@@ -9,21 +9,29 @@ from __future__ import annotations
 LONG_S = 10.0
 #: Prefix of our own messages about a server.
 SERVER = "the model server"
+#: The header in which an endpoint's node says how to fix an error.
+ADVICE = "x-meshnode-advice"
 _AGAIN = "; it is asked again in "
 #: Upstream 404 messages that indicate a wrong path rather than a wrong model name.
 _NO_PATH = ("", "not found", "status 404")
 
 
 def format_upstream_error(
-    endpoint: str, status: int, message: str, *, again_s: float = 0.0, tried_s: float = 0.0
+    endpoint: str, status: int, message: str, *, again_s: float = 0.0, tried_s: float = 0.0, advice: str = ""
 ) -> str:
-    """Format an upstream error. again_s: time until the next attempt. tried_s: time spent retrying."""
+    """Format an upstream error. again_s: time until the next attempt. tried_s: time spent retrying.
+
+    advice: the value of the `ADVICE` header.
+    """
     node, _, model = endpoint.partition("/")
     message = " ".join(message.split())[:500]
     if status == 404 and model and "model" in message.lower():
-        message = f"its server has no such model; correct `model` in [models.{model}] ({message})"
+        message = f"its server has no such model; {advice or f'correct `model` in [models.{model}]'} ({message})"
     elif status == 404 and model and message.lower().rstrip(".") in _NO_PATH:
-        message = f"its server has no such path (404); correct `base` in [models.{model}], usually to end in /v1"
+        advice = advice or f"correct `base` in [models.{model}]"
+        message = f"its server has no such path (404); {advice}, usually to end in /v1"
+    elif advice:
+        message = f"{message.rstrip('.') or f'status {status}'}; {advice}"
     return (
         f"{endpoint or 'the model server'}: "
         f"{message or f'status {status}'}{format_cooldown(again_s, node)}{format_retry_time(tried_s)}"

@@ -17,6 +17,8 @@ from typing import Any, ClassVar, Literal, TypeAlias
 import msgspec
 
 from channels.transport import ChannelName
+from meshnode.core.config.vendors import vendors_for
+from meshnode.core.host.setup_advice import offer_models
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import UnknownMethod
 from meshnode.mesh import Request
@@ -120,7 +122,7 @@ def no_such_model(model: str, offered: Iterable[str]) -> UnknownMethod:
     names = sorted(offered)
     if not names:
         return UnknownMethod(
-            f"no node offers a model {model!r}, nor any other; start one with --model NAME=URL",
+            f"no node offers a model {model!r}, nor any other; {offer_models(vendors_for(model)[0].name)}",
             reason=Reason.NO_SUCH_MODEL,
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from meshnode.core.host.setup_advice import offer_models
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program
 from meshnode.evaluation.request import RunRequest
@@ -22,7 +23,4 @@ async def check_reflection(mesh: Mesh, program: str, space: Space, request: RunR
     if model is not None:
         await check_models(mesh, [model])
     elif not any(node.offers for node in await mesh.request(mesh.me.node_id, GetOffers())):
-        raise InvalidInput(
-            "the strategy 'gepa' reflects with a model of the mesh, which has none; start a node with --provider, "
-            "--model or --models"
-        )
+        raise InvalidInput(f"the strategy 'gepa' reflects with a model of the mesh, which has none; {offer_models()}")

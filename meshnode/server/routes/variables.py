@@ -15,6 +15,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from meshnode.core.audit import audit
+from meshnode.core.host.setup_advice import start_with
 from meshnode.core.text.parse_values import parse_typed
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
@@ -101,7 +102,9 @@ async def write_variable(request: Request) -> Response:
     """Set, compare-and-set, register or unregister a variable. Browser requests require `page_edits`."""
     node = node_of(request)
     if "origin" in request.headers and not node.config.page_edits:
-        return error_response("edits_off", "the dashboard is read-only; start the node with --page-edits to edit", 403)
+        return error_response(
+            "edits_off", f"the dashboard is read-only; {start_with('--page-edits', 'the node')} to edit", 403
+        )
     body = await parse_body(request, VariableWriteBody, MAX_BODY_BYTES, user_text=True)
     name, variables = request.path_params["name"], node.variables
     match body.op:

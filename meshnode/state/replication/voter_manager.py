@@ -12,6 +12,7 @@ import structlog
 from consensus.errors import Refused
 from consensus.machines import formats
 from consensus.raft.configuration import Configuration
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import Caller, MemberChange, Mesh
 from meshnode.state.replication.messages import RaftAdminRequest, Retire
@@ -140,7 +141,7 @@ class VoterManager:
         """Raise InvalidInput if the policy would not let a live node vote."""
         ranks = {m.node_id: rank(m) for m in self._mesh.members() if m.state == "alive"}
         if (own := ranks[node]) is not None and own > best_rank(ranks.values()):
-            raise InvalidInput(f"{node} would not vote, as `meshnode status` explains; start it with --voter always")
+            raise InvalidInput(f"{node} would not vote, as `meshnode status` explains; {start_with('--voter always')}")
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         try:

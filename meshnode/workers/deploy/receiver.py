@@ -17,6 +17,7 @@ import structlog
 
 from channels.transport import ChannelName
 from consensus.machines.runs import UNFINISHED
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.shipping.bundle import File
@@ -26,7 +27,6 @@ from meshnode.workers.deploy.reload import Reloaded
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-NOT_ACCEPTING = "this host accepts no apps; start it with --accept-apps DIR --app app:app to allow it"
 
 log = structlog.get_logger("meshnode.deploy")
 
@@ -75,6 +75,11 @@ class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
     command: ClassVar[str] = "mesh.app.back"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[type[DeployResult]] = DeployResult
+
+
+def not_accepting() -> InvalidInput:
+    """Return the error for a push to a host that accepts none."""
+    return InvalidInput(f"this host accepts no apps; {start_with('--accept-apps DIR --app app:app')} to allow it")
 
 
 def open_app_store(config: Config) -> AppStore | None:
@@ -154,7 +159,7 @@ class AppReceiver:
 
     def _accepting(self) -> AppStore:
         if self._store is None:
-            raise InvalidInput(NOT_ACCEPTING)
+            raise not_accepting()
         if self._deploying is not None:
             raise Overloaded("this host is already deploying another app", retry_after_s=5.0)
         return self._store

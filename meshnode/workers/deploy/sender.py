@@ -9,16 +9,17 @@ from typing import Any
 import msgspec
 
 from meshnode.core.fan_out import request_all
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.shipping.bundle import File, check
 from meshnode.workers.deploy.receiver import (
-    NOT_ACCEPTING,
     DeployApp,
     DeployResult,
     DeployStatus,
     GetDeployStatus,
     RollBackApp,
+    not_accepting,
 )
 from meshnode.workers.deploy.reload import TIMEOUT_S
 
@@ -89,14 +90,14 @@ async def _each(
     if not to:
         hosts = [(member, status) for member, status in hosts if isinstance(status, DeployStatus) and status.accepts]
     if not hosts:
-        raise InvalidInput("no matching host accepts apps; start hosts with --accept-apps DIR --app app:app")
+        raise InvalidInput(f"no matching host accepts apps; {start_with('--accept-apps DIR --app app:app', 'hosts')}")
 
     async def result_of(member: Member, status: DeployStatus | MeshError) -> HostResult:
         try:
             if isinstance(status, MeshError):
                 raise status
             if not status.accepts:
-                raise InvalidInput(NOT_ACCEPTING)
+                raise not_accepting()
             result = await request(member, status)
         except MeshError as error:
             return {"host": member.name, "error": str(error)}
