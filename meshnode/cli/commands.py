@@ -65,7 +65,7 @@ ALIASES = {"page": "dashboard"}
 
 #: The commands that `--help` lists, by heading.
 EVERYDAY = {
-    "Set up a mesh": ("up", "invite", "join", "restart", "down"),
+    "Set up a mesh": ("up", "invite", "join", "down"),
     "Run scripts and programs": ("submit", "logs", "runs", "eval", "optimize"),
     "Use models": ("models", "ask", "spend"),
     "Inspect the mesh": ("members", "dashboard", "doctor"),

@@ -137,8 +137,8 @@ class JobHost:
 
 def no_host(mesh: Mesh, tags: dict[str, str]) -> str:
     """Return the message for a mesh in which no host can run a job with these tags."""
-    flags = "".join(f" --tag {name}={value}" for name, value in tags.items())
+    flags = " ".join(f"--tag {name}={value}" for name, value in tags.items())
     which = "no host with these tags" if tags else "no host"
     if down := [one.name for one in mesh.members() if one.state != "alive" and can_run_code(one, tags)]:
         which = f"{', '.join(down[:5])} {'is' if len(down) == 1 else 'are'} down, and {which}"
-    return f"{which} accepts jobs; {start_with(f'--mesh-key FILE --accept-apps DIR{flags}', 'one')}"
+    return f"{which} accepts jobs; {start_with(f'--mesh-key FILE --accept-apps DIR {flags}'.strip(), 'one')}"

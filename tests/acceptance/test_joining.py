@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.cli.setup.commands import down, up
+from tests.compatibility.releases import code_of
 from tests.e2e.conftest import PATIENCE_S, processes_with
 from tests.meshnode.cli.setup.conftest import home as home
 from tests.support.commands import COMMANDS, ROOT
@@ -108,6 +110,58 @@ def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine])
         wait_until(lambda home=machine.home: not processes_with("HOME", str(home)), "its processes to end")
 
 
+ASK = """
+import json, os, urllib.request as web
+body = json.dumps({"model": "tiny", "messages": [{"role": "user", "content": "hello"}]}).encode()
+headers = {"content-type": "application/json", "authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
+request = web.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)
+open("response.json", "wb").write(web.urlopen(request).read())
+"""
+
+
+def test_a_user_gets_through_an_upgrade_a_wrong_key_and_a_reboot(machines: list[Machine]) -> None:
+    """Each step runs the command that the previous one has printed, in a shell without the node's variables."""
+    server, vendor, _ = machines
+    (vendor.home / "key").write_text("made-up-right-key")
+    (server.home / "project").mkdir()
+    (server.home / "project/ask.py").write_text(ASK)
+    command = [sys.executable, "-m", "meshnode"]
+    serve = [*command, "lm", "serve", "--key-file", "key", "--ready-file", "ready"]
+    with subprocess.Popen(serve, env=vendor.environment, cwd=vendor.home) as model:
+        try:
+            wait_until((vendor.home / "ready").exists, "the model server")
+            base = {"OPENAI_BASE_URL": json.loads((vendor.home / "ready").read_text())["base"]}
+            earlier = {"PYTHONPATH": str(code_of("7b1e5c0")), "MESHNODE_RUNS": f"sqlite:///{server.home}/my.db"}
+            subprocess.run(
+                [*command, "up", "--accept-apps", "--provider", "openai", *server.flags.split()],
+                env=server.environment | base | earlier | {"OPENAI_API_KEY": "made-up-wrong-key"},
+                cwd=server.home,
+                check=True,
+            )
+            server.environment.pop("MESHNODE_RUNS", None)
+            assert "run `meshnode restart`" in server("members")
+            assert "MESHNODE_RUNS, OPENAI_API_KEY, OPENAI_BASE_URL" in server("restart")
+            assert "warning" not in server("members")
+
+            server("submit --folder project ask.py")
+            wait_until(lambda: "export the right OPENAI_API_KEY" in server.json("runs status last")["reason"], "advice")
+            shell, server.environment = server.environment, server.environment | base
+            server.environment["OPENAI_API_KEY"] = "made-up-right-key"
+            assert "changed: OPENAI_API_KEY\n" in server("up")
+            server.environment = shell
+            server("runs wait last --out project/results")
+
+            kill_nodes(server.home)
+            wait_until(lambda: not processes_with("HOME", str(server.home)), "the node to end")
+            assert "attempt 2" in server("logs last")
+            assert "start it: meshnode up" in server("members", code=1)
+            server("up")
+            assert "not sent: results/response.json" in server("submit --folder project --out project/results ask.py")
+            assert (server.home / "my.db").exists()
+        finally:
+            model.terminate()
+
+
 SYSTEMCTL = f"""#!{sys.executable}
 import configparser, shlex, subprocess, sys, os
 
@@ -134,6 +188,14 @@ def test_a_node_runs_from_nothing_but_its_unit(
         assert (started["models"], Path(started["service"]).exists()) == (["openai/*"], True)
         down.main([], standalone_mode=False)
         assert not Path(started["service"]).exists()
+        for name in ("OPENAI_API_KEY", "OPENAI_BASE_URL"):
+            monkeypatch.delenv(name)
+        up.main(["--json"], standalone_mode=False)
+        again = json.loads(capsys.readouterr().out)
+        assert (again["models"], again["service"]) == (started["models"], started["service"])
+        up.main(["--json"], standalone_mode=False)
+        assert json.loads(capsys.readouterr().out)["pid"] == again["pid"], "the service has the setup of this shell"
+        down.main([], standalone_mode=False)
         wait_until(lambda: not processes_with("HOME", str(home)), "the node to end")
     finally:
         kill_nodes(home)

@@ -154,7 +154,7 @@ def _package(
     known: ConfiguredSecrets,
     names: tuple[str, ...],
     env_files: tuple[Path, ...],
-    out: Path | None,
+    out: Path | None = None,
 ) -> Package:
     """Package a job with its secrets. A named one comes from the environment, an `--env-file` or a `.env`."""
     from meshnode.jobs.request import package

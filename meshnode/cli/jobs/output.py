@@ -53,17 +53,22 @@ def follow_log(run: str, node: MeshConnection, *, follow: bool, stream: TextIO |
 
 
 def print_local_log(run: str) -> None:
-    """Print the log of a job in this machine's run store. Raises InvalidInput if it has no such job."""
+    """Print the log of the newest job of this name in this machine's run store. Raises InvalidInput if it has none."""
     import asyncio
 
     from meshnode.detached.local_store import LocalStore
     from meshnode.jobs import api
+    from meshnode.jobs.parts import KIND
+    from meshnode.storage.runs import matching_runs
 
     async def print_log(store: LocalStore) -> None:
         try:
             if not await store.may_have_copies():
                 raise InvalidInput("this machine has stored no job")
-            async for text in api.follow_log(await api.find_in_store(store, run)):
+            found = await store.call(
+                lambda runs: next((one for one in matching_runs(runs, run) if one.kind == KIND), None)
+            )
+            async for text in api.follow_log(await api.find_in_store(store, found.run_id if found else run)):
                 write_output(text, result_stream())
         finally:
             await store.close()

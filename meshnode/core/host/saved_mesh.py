@@ -94,7 +94,10 @@ class SavedMesh:
         content = {"settings": dict(self.settings), "working_directory": self.working_directory}
         self.create_directory()
         with self._writing():
-            write_atomic(self.variables_file, _encoded(self.variables or {}))
+            if self.variables is None:
+                self.variables_file.unlink(missing_ok=True)
+            else:
+                write_atomic(self.variables_file, _encoded(self.variables))
             write_atomic(self.directory / _FILE, _encoded(content | {"service": self.is_service}))
 
     def create_directory(self) -> None:

@@ -85,7 +85,8 @@ def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping
             ", unless the node is draining"
         )
     wanted = ", ".join(f"{key}={value}" for key, value in tags.items())
-    return Unreachable(f"no node that has {program!r} is tagged {wanted}; {start_with(f'--tag {wanted}', 'one')}")
+    each = " --tag ".join(f"{key}={value}" for key, value in tags.items())
+    return Unreachable(f"no node that has {program!r} is tagged {wanted}; {start_with(f'--tag {each}', 'one')}")
 
 
 def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> Failure:

@@ -19,7 +19,6 @@ from consensus.machines.composite import Machine, SnapshotRefused
 from consensus.raft.effects import Restore
 from consensus.raft.messages import COMMAND
 from consensus.raft.state import Stored
-from meshnode.core.host.setup_advice import start_with
 from meshnode.core.node_identity import KEY_FILE, MESH_FILE, PEERS_FILE, load_identity, load_mesh_id, verify
 from meshnode.errors import ConfigError
 from meshnode.state.wal.directory_lock import DirectoryLock
@@ -144,5 +143,5 @@ def _owner(data_dir: Path) -> tuple[str, str]:
         raise ConfigError(f"{data_dir} is not a node's data directory: there is no {KEY_FILE}")
     mesh_id = load_mesh_id(data_dir)
     if mesh_id is None:
-        raise ConfigError(f"{data_dir}: this node is not in a mesh; {start_with('--seed HOST:PORT')} to join one")
+        raise ConfigError(f"{data_dir}: this node is not in a mesh; start it with --seed to join one")
     return load_identity(data_dir).node_id, mesh_id

@@ -12,6 +12,7 @@ from meshnode.cli.doctor import models as doctor_models
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable
 from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.cli.terminal import in_a_terminal
 from tests.meshnode.server.standin import StandIn
 
 PROBLEM = "no leader: 1 of 3 voters is up; waiting for beta, gamma"
@@ -79,3 +80,18 @@ async def test_doctor_health_and_advice_name_the_missing_voters(meshnode: Comman
     outcome = await meshnode.run("advice")
     assert PROBLEM in outcome.err
     assert "no changes are needed" not in outcome.err
+
+
+def test_a_host_name_that_does_not_resolve_is_no_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "_resolve", lambda _: "name or service not known")
+    assert [one.is_clean for one in doctor._check_host() if one.check == "own name"] == [True]
+
+
+def test_a_taken_base_port_is_a_problem_that_fits_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    part = {"status": "ok", "cannot_relay": "another process uses the TCP port"}
+    check = doctor._check_component("a-long-host-name-1f2e: network", part, LocalNode("a:7705", gossip="a:7700"))
+    monkeypatch.setattr(doctor, "_check_local_nodes", lambda *_: [check])
+    shown = in_a_terminal(doctor.doctor, monkeypatch)
+    assert max(map(len, shown.splitlines())) <= 80
+    assert f"PROBLEM {check.check}: {check.found} -> {check.advice}" in " ".join(shown.split())
+    assert "--port 7710" in check.advice

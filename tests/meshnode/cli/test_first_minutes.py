@@ -45,6 +45,7 @@ async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None
     ("typed", "said"),
     [
         (("evaluate", "sums", "dev.jsonl"), "did you mean 'eval'?"),
+        (("cancel", "last"), "did you mean 'meshnode runs cancel'?"),
         (("vars", "regster", "x"), "did you mean 'register'?"),
         (("ask", "small", " "), "no question given"),
         (("eval", "sums", "dev.jsonl"), "specify how answers are scored, for example --metric exact"),

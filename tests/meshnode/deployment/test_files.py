@@ -100,6 +100,29 @@ def test_manifest_is_consistent_and_its_settings_load(monkeypatch: pytest.Monkey
         Config.load()
 
 
+def test_manifest_meets_the_restricted_pod_security_level() -> None:
+    """The controls of the Pod Security Standards, which include those of the baseline level."""
+    template = manifest()["StatefulSet"]["spec"]["template"]
+    pod = template["spec"]
+    assert "annotations" not in template["metadata"]  # which could set an AppArmor profile
+    assert not {"hostNetwork", "hostPID", "hostIPC", "initContainers", "ephemeralContainers"} & pod.keys()
+    assert all(volume.keys() <= {"name", "configMap", "emptyDir", "projected", "secret"} for volume in pod["volumes"])
+    for container in pod["containers"]:
+        context = pod["securityContext"] | container["securityContext"]
+        assert not {"privileged", "procMount", "seLinuxOptions", "appArmorProfile", "sysctls"} & context.keys()
+        assert (context["runAsNonRoot"], context["allowPrivilegeEscalation"]) == (True, False)
+        assert context["runAsUser"] > 0
+        assert (context["seccompProfile"], context["capabilities"]) == ({"type": "RuntimeDefault"}, {"drop": ["ALL"]})
+        assert not any("hostPort" in port for port in container["ports"])
+        assert not any("host" in probe["httpGet"] for name, probe in container.items() if name.endswith("Probe"))
+
+
+def test_manifest_runs_the_image_that_its_instructions_build() -> None:
+    (container,) = manifest()["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+    assert f"docker build -t {container['image']} " in (FILES / "kubernetes.yaml").read_text()
+    assert container["imagePullPolicy"] == "IfNotPresent"
+
+
 def test_systemd_unit_is_valid_and_its_settings_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unit = tmp_path / "meshnode.service"
     text = (FILES / "meshnode.service").read_text()

@@ -13,7 +13,7 @@ from meshnode.evaluation.metrics.precheck import metric_mismatch, type_mismatch
     ("metric", "example", "told"),
     [
         ("exact", {"question": "a", "gold": "b"}, "the examples have no 'answer', .* is it 'gold'? --map answer=gold"),
-        ("exact", {"Question": "a", "Answer": "b"}, "is it 'Answer'? --map answer=Answer"),
+        ("exact", {"Question": "a", "Gold": "b"}, "is it 'Gold'? --map answer=Gold"),
         ("f1", {"question": "a", "answers": {"text": ["b"]}}, "is it 'answers'? --map answer=answers.text"),
         ("exact", {"Frage": "a", "Antwort": "b"}, "is it 'Antwort'? --map answer=Antwort"),
         ("exact", {"a": 1, "b": 2}, "the columns are a, b; choose one: --map answer=COLUMN"),

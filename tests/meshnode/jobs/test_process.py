@@ -45,6 +45,7 @@ async def test_both_streams_are_captured_in_order_and_stdin_is_empty(tmp_path):
     [
         (["no-such-program"], {}, 127, "cannot run 'no-such-program'"),
         (["sh", "-c", "kill -9 $$"], {}, 137, "exited with 137"),
+        ([sys.executable, "-S", "-c", "import absent.part"], {}, 1, "'absent'; list its package in requirements.txt"),
         (["sleep", "300"], {"timeout_s": 0.1}, 124, "timeout of 0.1 s"),
         (["sh", "-c", "for n in 1 2 3 4 5 6; do sleep 300 & done; wait"], {}, 143, "more than 5 processes"),
         (["sh", "-c", "for n in 1 2 3; do head -c 900000 /dev/urandom >$n; done; sleep 300"], {}, 143, "job_disk"),

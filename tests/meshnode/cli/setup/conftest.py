@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -11,7 +13,7 @@ from meshnode.cli.setup import service
 
 
 @pytest.fixture
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The home of a user other than root. Its name needs escaping. Calls to the managers go to `calls` in it."""
     (home := tmp_path / "100% of ö").mkdir()
     (programs := tmp_path / "bin").mkdir()
@@ -27,4 +29,5 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(service, "SYSTEMD_RUNNING", tmp_path)
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "system")
     monkeypatch.chdir(home)
-    return home
+    with mock.patch.dict(os.environ):  # `up` adds the saved variables to it
+        yield home

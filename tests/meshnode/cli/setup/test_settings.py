@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
-from meshnode.cli.setup.commands import down, join, up
+from meshnode.cli.setup.commands import down, join, restart, up
 from meshnode.cli.setup.node_log import readable
 from meshnode.cli.setup.settings import DEFAULT_APPS, node_config, with_flags, with_joiner_port
 from meshnode.cluster.invitations.token import Token
@@ -58,6 +58,8 @@ def test_a_joiner_avoids_the_port_of_its_tunnel() -> None:
         (join, "TOKEN --client --accept-apps", "a client runs no code"),
         (join, "TOKEN --provider anthropic", "ANTHROPIC_API_KEY is not set"),
         (join, "--accept-apps TOKEN", "cannot connect to the inviter at TCP 127.0.0.1"),
+        (up, "--unset MY_KEY", "no such variable is saved"),
+        (restart, "", "no mesh is saved here"),
         (down, "", "no mesh is saved here"),
     ],
 )

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.core.host import node_registry
+from meshnode.core.host.build import installed_build
 from meshnode.core.host.node_registry import LocalNode, find, find_any, node_token, process_start, registered, running
 from meshnode.errors import ConfigError, MeshError
 
@@ -38,7 +39,9 @@ def ready(name: str = "a", port: int = 7705, pid: int | None = None) -> dict[str
 
 def test_the_only_node_is_the_default() -> None:
     with registered(ready(), "secret"):
-        assert find(None) == LocalNode("127.0.0.1:7705", "secret", "a", "id-a-7705", os.getpid(), "g:1")
+        assert find(None) == LocalNode(
+            "127.0.0.1:7705", "secret", "a", "id-a-7705", os.getpid(), "g:1", build=installed_build()
+        )
 
 
 def test_nothing_is_left_once_a_node_has_gone(runtime: Path) -> None:

@@ -355,6 +355,11 @@ def test_example_without_program_inputs_fails(mesh: meshnode.BlockingMesh, progr
     assert "--map question=COLUMN" in row.error.message
 
 
+def test_columns_match_inputs_in_another_letter_case(mesh: meshnode.BlockingMesh) -> None:
+    (row,) = mesh.evaluate("qa", [{"Question": "parse braces", "Answer": "unknown"}], keep=False).results
+    assert (row.error, row.score) == (None, 1)
+
+
 def test_row_includes_requests_made_from_dspy_threads(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
     data = [{"question": "parse braces", "answer": "unknown"}, {"question": "send mail", "answer": "unknown"}]
     mesh.evaluate("side_by_side", data, runs=f"sqlite:///{tmp_path}/runs.db")
