@@ -21,7 +21,7 @@ from pathspec import GitIgnoreSpec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.host.node_registry import cache_dir
-from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE
+from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, saved_run_store
 from meshnode.core.host.user_directories import state_dir
 from meshnode.core.text.redaction import secret_files_of, secrets_of
 from meshnode.core.text.text_files import read_leniently
@@ -189,10 +189,11 @@ def _dotenv_files(
 def _own_state(folders: Collection[Path]) -> set[str]:
     """Return the real paths of meshnode's state on this machine: its folders, and a run store outside them."""
     paths: list[str | Path] = [*folders, "~/.local/state/meshnode", os.environ.get(DIRECTORY_VARIABLE, "")]
+    stores = [os.environ.get("MESHNODE_RUNS", "")]
     with contextlib.suppress(ConfigError):
         paths += [state_dir(), cache_dir()]
-    if store := os.environ.get("MESHNODE_RUNS", "").removeprefix("sqlite:///"):
-        paths += [store + suffix for suffix in ("", "-wal", "-shm")]
+        stores.append(saved_run_store())
+    paths += [store.removeprefix("sqlite:///") + end for store in stores if store for end in ("", "-wal", "-shm")]
     return {os.path.realpath(os.path.expanduser(path)) for path in paths if path}
 
 

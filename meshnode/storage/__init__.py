@@ -14,7 +14,7 @@ import os
 from pathlib import Path
 from urllib.parse import unquote
 
-from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.saved_mesh import saved_run_store
 from meshnode.core.host.user_directories import state_dir
 from meshnode.errors import ConfigError
 from meshnode.storage.runs import Runs
@@ -27,9 +27,7 @@ def default_url(*, create: bool = True) -> str:
 
     create: whether to create that directory.
     """
-    if url := os.environ.get("MESHNODE_RUNS"):
-        return url
-    if (saved := load_saved_mesh()) is not None and (url := (saved.variables or {}).get("MESHNODE_RUNS")):
+    if url := os.environ.get("MESHNODE_RUNS") or saved_run_store():
         return url
     state = state_dir()
     if create:

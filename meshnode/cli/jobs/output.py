@@ -93,7 +93,6 @@ def wait_for_job(
     except KeyboardInterrupt:
         words = [run, *node.flags()]
         wait = shlex.join([*words, *(["--out", str(out)] if out else [])])
-        print_status("")
         print_status(
             f"job {run} goes on; `meshnode runs wait {wait}` waits again, and "
             f"`meshnode runs cancel {shlex.join(words)}` stops it"

@@ -76,7 +76,7 @@ def changes_since_start(saved: SavedMesh, config: Config) -> list[str]:
 
 def warn_of_other_builds() -> None:
     """Warn of a local node that runs other code than this command. After an upgrade, its next import may fail."""
-    with contextlib.suppress(ConfigError):  # the command reports it, if it needs a node
+    with contextlib.suppress(ConfigError, OSError):  # the command reports it, if it needs a node
         if node := next((one for one in running() if one.build != installed_build()), None):
             saved = load_saved_mesh()
             advice = "run `meshnode restart`" if saved is not None and node_pid(saved) == node.pid else "restart it"

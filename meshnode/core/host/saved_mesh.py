@@ -164,6 +164,12 @@ def load_saved_mesh() -> SavedMesh | None:
     raise _damaged(path)
 
 
+def saved_run_store() -> str:
+    """Return the `MESHNODE_RUNS` of the saved mesh's node, or an empty string. Raises ConfigError."""
+    saved = load_saved_mesh()
+    return "" if saved is None else (saved.variables or {}).get("MESHNODE_RUNS", "")
+
+
 def _read(path: Path) -> dict[str, Any] | None:
     try:
         if isinstance(content := json.loads(path.read_bytes()), dict):

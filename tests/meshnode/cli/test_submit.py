@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.jobs import output
 from meshnode.cli.jobs.commands import _package, _with_trailing_budget
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.jobs.request import package
@@ -44,3 +46,16 @@ def test_secrets_come_from_dotenv_and_env_files_and_are_not_shipped(tmp_path):
     assert packed.request.secrets == {"MODEL": model, "NICKNAME": "bob"}
     shipped = {one.path: one.data for one in packed.request.project.files}
     assert shipped == {".env": b"SIZE=2\n", ".env.local": b"", "tune.py": None}
+
+
+def test_ctrl_c_says_that_the_job_goes_on(monkeypatch, capsys):
+    def interrupt(*_args, **_options):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(output, "follow_log", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        output.wait_for_job({"run": "r1"}, MeshConnection(), Path("my results"), as_json=False, shows_log=True)
+    assert capsys.readouterr().err == (
+        "job r1 goes on; `meshnode runs wait r1 --out 'my results'` waits again, and "
+        "`meshnode runs cancel r1` stops it\n"
+    )

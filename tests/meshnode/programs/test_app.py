@@ -210,7 +210,11 @@ def test_an_app_in_a_package_or_a_namespace_is_found(here: Path) -> None:
             "broken:app",
             r"raised ZeroDivisionError: division by zero \(/.*broken\.py, line 4\)$",
         ),
-        ("import no_such_thing\n", "broken:app", r"No module named 'no_such_thing' \(/.*broken\.py, line 2\)$"),
+        (
+            "import no_such_thing\n",
+            "broken:app",
+            r"No module named 'no_such_thing' \(/.*broken\.py, line 2\); install its package, .* requirements\.txt$",
+        ),
         ("def f(:\n", "broken:app", r"SyntaxError: invalid syntax \(/.*broken\.py, line 2\)$"),
         ("raise SystemExit(3)\n", "broken:app", r"SystemExit: 3 \(/.*broken\.py, line 2\)$"),
         ("import json\njson.loads('{')\n", "broken:app", r"JSONDecodeError: .* \(/.*broken\.py, line 3\)$"),

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from meshnode.cli.setup import service
+from meshnode.core.host import setup_advice
 
 
 @pytest.fixture
@@ -28,6 +29,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(service, "SYSTEMD_RUNNING", tmp_path)
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "system")
+    monkeypatch.setattr(setup_advice, "_is_started_by_hand", False)  # another test may have run `start` here
     monkeypatch.chdir(home)
     with mock.patch.dict(os.environ):  # `up` adds the saved variables to it
         yield home
