@@ -214,7 +214,7 @@ def _node(
     except MeshError as error:
         return [DoctorCheck(found.name or found.http, False, str(error), "see its log")], []
     checks = [
-        _check_component(f"{found.name or found.http}: {name}", part, found)
+        _check_component(f"{found.name or found.http}: {name}", part, found.gossip)
         for name, part in health["components"].items()
     ]
     key_file = keys.usable_file(given)
@@ -236,13 +236,13 @@ def _node(
     return checks, [UnreachableMember(one["address"], f"{one['name']} ({one['state']})", theirs) for one in dialable]
 
 
-def _check_component(title: str, part: dict[str, Any], node: LocalNode) -> DoctorCheck:
-    """Convert a component's health to a check."""
+def _check_component(title: str, part: dict[str, Any], gossip: str | None = None) -> DoctorCheck:
+    """Convert a component's health to a check. gossip: the node's address, if it runs on this machine."""
     from meshnode.core.host.failed_writes import ADVICE
 
     result = details(part)
     if "cannot_relay" in part:
-        advice = free_base_port(split_address(node.gossip)[1]) if node.gossip else "run `meshnode doctor` there"
+        advice = free_base_port(split_address(gossip)[1]) if gossip else "run `meshnode doctor` there"
         return DoctorCheck(title, False, f"{part['cannot_relay']}, so no machine can join through this node", advice)
     if "outbound_only" in part and part.get("status") == "ok":
         shown = f"outbound-only through TCP {part['relay']}, because {part['outbound_only']}"

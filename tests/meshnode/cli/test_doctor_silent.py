@@ -89,7 +89,7 @@ def test_a_host_name_that_does_not_resolve_is_no_problem(monkeypatch: pytest.Mon
 
 def test_a_taken_base_port_is_a_problem_that_fits_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     part = {"status": "ok", "cannot_relay": "another process uses the TCP port"}
-    check = doctor._check_component("a-long-host-name-1f2e: network", part, LocalNode("a:7705", gossip="a:7700"))
+    check = doctor._check_component("a-long-host-name-1f2e: network", part, "a:7700")
     monkeypatch.setattr(doctor, "_check_local_nodes", lambda *_: [check])
     shown = in_a_terminal(doctor.doctor, monkeypatch)
     assert max(map(len, shown.splitlines())) <= 80
