@@ -139,7 +139,7 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
     assert not complaints
 
 
-def test_a_job_leads_with_the_report_of_optimize(vendor, cluster, page, tmp_path):  # noqa: F811
+def test_a_job_leads_with_the_report_of_optimize_and_has_a_receipt(vendor, cluster, page, tmp_path):  # noqa: F811
     from playwright.sync_api import expect
 
     (project := tmp_path / "project").mkdir()
@@ -149,13 +149,15 @@ def test_a_job_leads_with_the_report_of_optimize(vendor, cluster, page, tmp_path
     cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
     flags = ("--mesh-key", str(key), "--accept-apps", str(tmp_path / "apps"), "--provider", "openai")
     host = cluster.start("host", app=None, arguments=flags)
-    run_id = json.loads(cluster.meshnode("submit", "--json", "--node", "host", str(project / "tune.py")).stdout)["run"]
+    submitted = cluster.meshnode("submit", "--json", "--economy", "--node", "host", str(project / "tune.py"))
+    run_id = json.loads(submitted.stdout)["run"]
     cluster.meshnode("runs", "wait", run_id, "--node", "host")
     report = cluster.json("runs", "show", run_id, "--node", "host")["score_history"]["result"]["report"]
 
     page.goto(f"http://{host.http}/runs/{run_id}")
     expect(page.locator("#about-figures")).to_contain_text(f"held-out score{report['held-out score']}")
     assert page.locator("#about-figures").text_content().startswith(next(iter(report)))
+    expect(page.locator("#about-figures")).to_contain_text("cached tokens0 (0 %)served by flex0 %")
 
 
 def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, cluster, page, tmp_path):  # noqa: F811
