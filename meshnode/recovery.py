@@ -125,6 +125,7 @@ class Reason(enum.StrEnum):
     BAD_PREDICTION = "bad_prediction"  # the program ran, and its result cannot be serialized
     BAD_STATE = "bad_state"
     BUILD_FAILED = "build_failed"
+    FILE_REPLACED = "file_replaced"  # the parts of a job's stored file no longer have its content
     NEEDS_UPGRADE = "needs_upgrade"  # a replica's release does not know the command
     NO_LOCAL_NODE = "no_local_node"
     NO_SUCH_MODEL = "no_such_model"

@@ -10,10 +10,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from meshnode.detached.chunks import Read
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, StorageError
 from meshnode.jobs.changes import Scanner, folders_of
-from meshnode.jobs.result_list import FileReplaced, StoredFile, read_contents
+from meshnode.jobs.result_list import StoredFile, read_contents
 from meshnode.jobs.workspace import OWN_FILES, Workspace
+from meshnode.recovery import Reason
 from meshnode.shipping.project import Project
 
 
@@ -46,7 +47,9 @@ class KeptFiles:
                 with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as written:  # noqa: ASYNC230
                     async for data in read_contents(read, [file]):
                         await asyncio.to_thread(written.write, data)
-            except FileReplaced:
+            except StorageError as error:
+                if error.reason != Reason.FILE_REPLACED:
+                    raise
                 await asyncio.to_thread(target.unlink)
                 warn(f"{file.name} is not restored, because it was being replaced when this job was backed up")
             else:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from meshnode.detached.chunks import CHUNK_BYTES, Read, read_part, required_part
 from meshnode.errors import StorageError
 from meshnode.jobs import parts
+from meshnode.recovery import Reason
 from meshnode.shipping.bundle import File
 
 RETAIN_DAYS = 7
@@ -110,10 +111,6 @@ async def load_results(read: Read, attempt: int) -> ResultList:
     return replace(results, files=sorted(files.values(), key=lambda one: one.name))
 
 
-class FileReplaced(StorageError):
-    """A stored file's parts no longer have its content."""
-
-
 async def read_contents(read: Read, files: Iterable[StoredFile]) -> AsyncIterator[bytes]:
     """Yield the files' contents, concatenated. Raises StorageError instead of completing a file that differs."""
     loaded, data = None, b""
@@ -124,6 +121,6 @@ async def read_contents(read: Read, files: Iterable[StoredFile]) -> AsyncIterato
                 loaded, data = number, await required_part(read, number)
             digest.update(piece := data[offset : offset + left])
             if not piece or (number == file.parts[-1] and digest.digest() != file.digest):
-                raise FileReplaced(f"{file.name} has changed while it was read; try again")
+                raise StorageError(f"{file.name} has changed while it was read; try again", reason=Reason.FILE_REPLACED)
             offset, left = 0, left - len(piece)
             yield piece
