@@ -28,6 +28,7 @@ from meshnode.gateway.http.protocol import HttpServerProtocol, client_of
 from meshnode.gateway.http.request_body import receive_body
 from meshnode.gateway.revocation import RevocationWatcher
 from meshnode.gateway.stored_response_calls import STORED_RESPONSE, stored_response_call, with_issuer
+from meshnode.models.endpoints.ollama_server import other_spelling
 from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.responses.error_messages import ADVICE
@@ -211,9 +212,9 @@ class ModelGateway:
 
     async def _one(self, holder: KeyHolder, name: str) -> dict[str, Any]:
         names = self._names(holder)
-        if name not in names:
+        if name not in names and other_spelling(name) not in names:
             raise no_such_model(name, names)
-        return (await self._described([name]))[0]
+        return (await self._described([name if name in names else other_spelling(name)]))[0]
 
     def _names(self, holder: KeyHolder) -> list[str]:
         names = {offer.model for _, offer in self._models.offers()} - WILDCARDS.keys()

@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -26,10 +27,11 @@ from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
-from meshnode.models.endpoints import discovery
 from meshnode.models.endpoints.billable import billable_only
+from meshnode.models.endpoints.discovery import Discovery
 from meshnode.models.endpoints.live_load import LiveEndpointLoad
 from meshnode.models.endpoints.local import Endpoint
+from meshnode.models.endpoints.ollama_server import other_spelling
 from meshnode.models.endpoints.peer_requests import LocalEndpoint, PeerRequests
 from meshnode.models.endpoints.vendor_models import (
     MAX_OPENED,
@@ -53,7 +55,7 @@ from meshnode.models.middleware.failure_advice import with_failure_advice
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.refused_runs import RefusedRuns
 from meshnode.models.remote_requests import RemoteJobRequests
-from meshnode.models.request_types import PATHS, Answer, Backend, BackendMiddleware, Call, Origin, Usage
+from meshnode.models.request_types import PATHS, Answer, Backend, BackendMiddleware, Call, Origin, Usage, with_changes
 from meshnode.models.routing.advertisements import (
     GetOffers,
     NodeOffers,
@@ -108,6 +110,7 @@ class Models:
         self._endpoints: dict[str, LocalEndpoint] = {}
         self._limited: dict[str, Rules] = {}  # locally configured user and program limits
         self._opened_at: dict[str, float] = {}  # the endpoints that were opened from a vendor's wildcard
+        self._discovery = Discovery()
         self._retiring: set[asyncio.Task[None]] = set()
         self.peer_offers = PeerOffers(mesh, node_id, self._wake)
         self.advertiser = Advertiser(gossip, self.peer_offers, self._own_offers)
@@ -185,7 +188,7 @@ class Models:
             send: Backend = self.relay.ask
         else:
             if not self._is_known(call.model):
-                await self._look_for(call.model)
+                call = with_changes(call, model=await self._look_for(call.model))
             send = self._dispatcher.ask
         if call.origin.run in uncached_runs:
             call = msgspec.structs.replace(call, reuse=False)
@@ -201,23 +204,32 @@ class Models:
                 raise
             raise MeshTimeout(f"the model {call.model!r} did not respond within {call.timeout_s:g} s") from None
 
-    async def _look_for(self, model: str) -> None:
-        """Wait for the offers of a model that is not known yet. Raises UnknownMethod, unless its node is down."""
-        await self.peer_offers.wait_for(model)
-        if not await self._is_available(model) and not self._peers.absence(model):
-            raise self._unknown(model)
+    async def _look_for(self, model: str) -> str:
+        """Return a model's offered name, once its offers have arrived. Raises UnknownMethod, unless its node is down."""
+        if not self._is_known(self.offered_name(model)):
+            await self.peer_offers.wait_for(model)
+        name = self.offered_name(model)
+        if await self._is_available(name) or self._peers.absence(name):
+            return name
+        spellings = (model.lower(), other_spelling(model.lower()))  # Ollama's names ignore case
+        for _, offer in self.offers():
+            if ":" in offer.model and offer.model.lower() in spellings:
+                return offer.model
+        raise self._unknown(model)
+
+    def offered_name(self, model: str) -> str:
+        """Return the name under which a model is offered, with or without `:latest`; its own if neither is."""
+        names = (model, other_spelling(model))
+        return next(chain(filter(self._is_known, names), filter(self._peers.absence, names)), model)
 
     async def upstream(self, model: str) -> Upstream | None:
         """Return the upstream that all of a model's endpoints share, or None. Raises UnknownMethod or Unreachable."""
-        if not self._is_known(model):
-            await self._look_for(model)
-        return await self._upstreams.find(model)
+        return await self._upstreams.find(await self._look_for(model))
 
     async def upstream_names(self, model: str) -> set[str]:
         """Return the upstream models that may answer a model's requests; none if it is unavailable."""
-        if not self._is_known(model):
-            with suppress(MeshError):
-                await self._look_for(model)
+        with suppress(MeshError):
+            model = await self._look_for(model)
         return await self._upstreams.names(model)
 
     def _is_known(self, model: str) -> bool:
@@ -271,11 +283,13 @@ class Models:
         return self._dispatcher.waits.reasons(model) if "_dispatcher" in vars(self) else {}
 
     async def _try_each(self, call: Call) -> Answer:
+        call = with_changes(call, model=self.offered_name(call.model))
         await self._is_available(call.model)
         return await self._dispatcher.try_each(call, self._unknown)
 
     def _server_offers(self, model: str) -> list[Offer]:
         """Return the offers of a model's endpoints, excluding groups."""
+        model = self.offered_name(model)
         offers = [peer.advertised for peer in self._peers.of(model).values() if not peer.advertised.chooses]
         local = self._endpoints.get(model)
         return [*offers, local.offer()] if isinstance(local, Endpoint | ServerPool) else offers
@@ -286,7 +300,7 @@ class Models:
 
     def known_price_of(self, model: str, usage: Usage) -> float | None:
         """Return the cost in dollars at the advertised price, or None if there is none."""
-        offers = (endpoint.offer() for endpoint in self._dispatcher.endpoints_of(model))
+        offers = (endpoint.offer() for endpoint in self._dispatcher.endpoints_of(self.offered_name(model)))
         priced = next((offer for offer in offers if offer.usd_in >= 0), None)
         return (usage.prompt * priced.usd_in + usage.completion * priced.usd_out) / 1e6 if priced is not None else None
 
@@ -309,12 +323,13 @@ class Models:
     async def reload(self, *, try_again: bool = True) -> dict[str, list[str]]:
         """Reload models from the config files, and return the added, changed and removed names.
 
-        try_again: also clear cooldowns and circuit breakers, listing the affected models as "retried". In-flight
-        requests finish on their old endpoints. Raises ConfigError without changing anything.
+        try_again: also clear cooldowns and circuit breakers, listing the affected models as "retried", and withdraw
+        the discovered models whose server is down. In-flight requests finish on their old endpoints. Raises ConfigError
+        without changing anything.
         """
-        wanted = settings_of(self._config)
         if self._config.discover_models:
-            wanted = {**await discovery.discover(discovery.DEFAULT_PORTS.values()), **wanted}
+            await self._discovery.poll(forget=try_again)
+        wanted = settings_of(self._config, self._discovery.complete)
         opened = {name: found for name in self._opened_at.keys() - wanted if (found := vendor_settings(name, wanted))}
         wanted |= opened
         before = dict(self._endpoints)

@@ -10,6 +10,7 @@ from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.doctor.findings import DoctorCheck
 from meshnode.core.config.vendors import WILDCARDS
 from meshnode.core.host.setup_advice import correct_unknown_key
+from meshnode.core.text.section_names import model_section
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ def _to_check(one: dict[str, Any]) -> DoctorCheck:
     title = f"model {one['model']} at {one['node']}"
     if not one["error"]:
         return DoctorCheck(title, True, f"answers in {one['took_s']:.2f} s")
-    section = f"[models.{one['model']}] on {one['node']}"
+    section = f"{model_section(one['model'])} on {one['node']}"
     advice = {
         0: f"start its model server, or correct `base` in {section}",
         401: f"its key is wrong: {correct_unknown_key(one['node'], section)}",

@@ -23,10 +23,12 @@ from consensus.machines.ledger import Rules
 from meshnode.core.config.limits import check_tokens, read_limits
 from meshnode.core.config.validation import parse_section
 from meshnode.core.config.vendors import WILDCARDS, provider_section
+from meshnode.core.text.section_names import model_section
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
-_NAME = re.compile(r"[\w.:/@-]{1,64}")
+MAX_NAME_CHARS = 114  # the ledger's names have up to 128, and `server_account` adds 14
+_NAME = re.compile(rf"[\w.:/@-]{{1,{MAX_NAME_CHARS}}}")
 _LIMITS = ("requests_per_minute", "tokens_per_minute", "parallel_in_all", "budget_usd")
 _MAX_VALUE = 1_000_000_000_000
 _SECRETS = ("key", "api_key", "token")
@@ -198,19 +200,31 @@ class ModelConfigSource(Protocol):
         ...
 
 
-def settings_of(config: ModelConfigSource) -> dict[str, ModelSettings]:
+def settings_of(
+    config: ModelConfigSource, complete: Callable[[Mapping[str, Any]], dict[str, Any]] | None = None
+) -> dict[str, ModelSettings]:
     """Return a node's endpoints by model name. Flags override the `--models` file, which overrides the configuration.
 
-    Reads the file on every call. Raises ConfigError.
+    complete: adds the discovered models to the sections. Reads the file on every call. Raises ConfigError.
     """
     given = dict(config.models)
     if config.models_file is not None:
         given |= read_models(config.models_file)
-    given |= {name: {"base": url} for name, url in config.model_urls.items()}
+    for name, url in config.model_urls.items():
+        given[name] = {**({} if names_server(section := given.get(name, {})) else section), "base": url}
     for vendor in config.providers:
         if f"{vendor}/*" not in given:
             given[f"{vendor}/*"] = provider_section(vendor, os.environ)
+    if config.discover_models:
+        vendors = {name: given.pop(name) for name in given.keys() & WILDCARDS.keys()}
+        configured = {name: values for name, values in given.items() if names_server(values)}
+        given = (configured if complete is None else complete(given)) | vendors
     return {name: checked(name, values) for name, values in given.items()}
+
+
+def names_server(section: Mapping[str, Any]) -> bool:
+    """Return whether a section is complete. One that is not adjusts a model that is discovered or given by a flag."""
+    return any(section.get(field) is not None for field in (*_LISTABLE, "any_of"))
 
 
 def is_model_name(name: str) -> bool:
@@ -248,7 +262,7 @@ def _read(path: Path) -> tuple[dict[str, Any], dict[str, Rules]]:
     try:
         found = resolve_paths(models, path.parent)
         for name, one in found.items():
-            checked(name, one)
+            checked(name, one, needs_server=False)
         return found, read_limits(limits)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
@@ -268,12 +282,14 @@ def _resolve_section_paths(section: Mapping[str, Any], folder: Path) -> dict[str
     return {name: resolved(value) if name in ("key_file", "examples") else value for name, value in section.items()}
 
 
-def checked(name: str, values: Any) -> ModelSettings:
+def checked(name: str, values: Any, *, needs_server: bool = True) -> ModelSettings:
     """Validate one section. Raises ConfigError naming the section, the setting and the rule."""
     if not is_model_name(name) and name not in WILDCARDS:
-        raise ConfigError(f"models: {name!r} is not a valid name; use up to 64 letters, digits and . _ - : / @")
+        raise ConfigError(
+            f"models: {name!r} is not a valid name; use up to {MAX_NAME_CHARS} letters, digits and . _ - : / @"
+        )
     if not isinstance(values, Mapping):
-        raise ConfigError(f"models.{name}: must be a section; write [models.{name}] and below it base = …")
+        raise ConfigError(f"models.{name}: must be a section; write {model_section(name)} and below it base = …")
     for field in values:
         if field in _SECRETS:
             raise ConfigError(f"models.{name}.{field}: inline API keys are not allowed; use key_file or key_env")
@@ -292,7 +308,7 @@ def checked(name: str, values: Any) -> ModelSettings:
         raise ConfigError(f"models.{name}.base: required for Azure; use https://RESOURCE.openai.azure.com/openai/v1")
     elif settings.base is not None and not settings.base.strip():
         raise ConfigError(f"models.{name}.base: is empty; set a URL, or leave it out to use the vendor's default URL")
-    elif settings.base is None and settings.key_file is None and settings.key_env is None:
+    elif needs_server and settings.base is None and settings.key_file is None and settings.key_env is None:
         raise ConfigError(f"models.{name}: set base = URL, or set key_file or key_env to use the vendor's default URL")
     if settings.parallel < 1:
         raise ConfigError(f"models.{name}.parallel: must be at least 1, got {settings.parallel}")

@@ -13,6 +13,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any, Literal, TypeVar
@@ -281,7 +282,8 @@ class Config(BaseSettings):
         for name, one in value.items():
             if one == "":
                 raise ValueError(f"{name} has no address; write {name}=http://HOST:PORT/v1")
-            _with_value_error(checked, name, one if info.field_name == "models" else {"base": one})
+            section = one if info.field_name == "models" else {"base": one}
+            _with_value_error(partial(checked, needs_server=not section), name, section)
         return value
 
     @field_validator("providers")

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Literal
 
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.text.section_names import model_section
 from meshnode.errors import ConfigError
 
 Subject = Literal["it", "the node", "this node", "one", "a node", "hosts", "them"]
@@ -92,7 +93,7 @@ def correct_model() -> str:
 
 def set_price(model: str) -> str:
     """Return how to give a model a price."""
-    advice = f"set price_input and price_output in [models.{model}]"
+    advice = f"set price_input and price_output in {model_section(model)}"
     return f"{advice} of a TOML file, and {start_with('--models FILE')}" if uses_up() else advice
 
 

@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from meshnode.core.config.models import JobKeySettings, ModelSettings
 from meshnode.core.config.vendors import VENDORS
+from meshnode.models.endpoints.ollama_server import is_cloud_name
 from meshnode.models.limits.price_list import find_listed
 
 _PRIVATE_SUFFIXES = (".localhost", ".local", ".lan", ".internal", ".home.arpa", ".svc", ".ts.net")
@@ -25,6 +26,8 @@ def is_private(url: str) -> bool:
 def is_self_hosted(name: str, settings: ModelSettings) -> bool:
     """Return whether an endpoint has a model without a list price, on a server that is private or needs no key."""
     if settings.api != "openai" or settings.base is None or isinstance(settings, JobKeySettings):
+        return False
+    if is_cloud_name(settings.model or name):
         return False
     has_key = bool(settings.key_env or settings.key_file or settings.header_env)
     if has_key and (settings.key_env in _VENDOR_KEYS or not is_private(settings.base)):

@@ -55,7 +55,8 @@ class HttpConnectionPool:
             raise ConfigError(f"{hide_in_text(base)!r} is not a valid model server URL; use http://HOST:PORT/v1")
         self._url = url
         self.origin = f"{url.scheme}://{url.netloc}"
-        self._base = self.origin + url.path.rstrip("/")
+        self.path = url.path.rstrip("/")
+        self._base = self.origin + self.path
         self._credentials = _validated(headers)
         self._connect_timeout_s = connect_timeout_s
         self._client = client

@@ -13,6 +13,7 @@ from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.vendors import vendor_of
 from meshnode.core.host.setup_advice import set_price
+from meshnode.core.text.section_names import model_section
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
 from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
@@ -48,7 +49,9 @@ def warn_without_price(name: str, settings: ModelSettings) -> None:
         if settings.budget_usd:
             log.warning(f"{_unpriced(name)}; until then all calls are rejected")
     elif price.listed is None and None in (settings.price_input, settings.price_output):
-        log.warning(f"[models.{name}] sets one of price_input and price_output, which is used for both; set the other")
+        log.warning(
+            f"{model_section(name)} sets one of price_input and price_output, which is used for both; set the other"
+        )
 
 
 def _unpriced(name: str) -> str:

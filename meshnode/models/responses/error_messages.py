@@ -1,9 +1,11 @@
 """User-facing messages for model server errors: the endpoint, the cause, the retry delay and the fix.
 
-Endpoints are written as "node/model". The CLI imports this module, so it has no dependencies.
+Endpoints are written as "node/model". The CLI imports this module, so it imports nothing heavy.
 """
 
 from __future__ import annotations
+
+from meshnode.core.text.section_names import model_section
 
 #: For cooldowns at least this long, the message explains how to clear them.
 LONG_S = 10.0
@@ -26,9 +28,9 @@ def format_upstream_error(
     node, _, model = endpoint.partition("/")
     message = " ".join(message.split())[:500]
     if status == 404 and model and "model" in message.lower():
-        message = f"its server has no such model; {advice or f'correct `model` in [models.{model}]'} ({message})"
+        message = f"its server has no such model; {advice or f'correct `model` in {model_section(model)}'} ({message})"
     elif status == 404 and model and message.lower().rstrip(".") in _NO_PATH:
-        advice = advice or f"correct `base` in [models.{model}]"
+        advice = advice or f"correct `base` in {model_section(model)}"
         message = f"its server has no such path (404); {advice}, usually to end in /v1"
     elif advice:
         message = f"{message.rstrip('.') or f'status {status}'}; {advice}"
