@@ -28,6 +28,7 @@ from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
 from meshnode.models.endpoints.billable import billable_only
+from meshnode.models.endpoints.capacity import ServerCapacity
 from meshnode.models.endpoints.discovery import Discovery
 from meshnode.models.endpoints.live_load import LiveEndpointLoad
 from meshnode.models.endpoints.local import Endpoint
@@ -111,6 +112,7 @@ class Models:
         self._limited: dict[str, Rules] = {}  # locally configured user and program limits
         self._opened_at: dict[str, float] = {}  # the endpoints that were opened from a vendor's wildcard
         self._discovery = Discovery()
+        self._capacities: dict[str, ServerCapacity] = {}
         self._retiring: set[asyncio.Task[None]] = set()
         self.peer_offers = PeerOffers(mesh, node_id, self._wake)
         self.advertiser = Advertiser(gossip, self.peer_offers, self._own_offers)
@@ -205,7 +207,7 @@ class Models:
             raise MeshTimeout(f"the model {call.model!r} did not respond within {call.timeout_s:g} s") from None
 
     async def _look_for(self, model: str) -> str:
-        """Return a model's offered name, once its offers have arrived. Raises UnknownMethod, unless its node is down."""
+        """Wait for a model's offers, and return its offered name. Raises UnknownMethod, unless its node is down."""
         if not self._is_known(self.offered_name(model)):
             await self.peer_offers.wait_for(model)
         name = self.offered_name(model)
@@ -351,6 +353,9 @@ class Models:
         self._endpoints.update(made)
         retried = [name for name, one in self._endpoints.items() if try_again and name not in made and one.try_again()]
         self._wake({*made, *retried})
+        if self._config.discover_models:  # so that the first offers have the real capacities
+            servers = (one.servers if isinstance(one, ServerPool) else [one] for one in made.values())
+            await asyncio.gather(*(one.identify() for one in chain(*servers) if isinstance(one, Endpoint)))
         self._changed()
         return {
             "added": sorted(made.keys() - before.keys()),
@@ -422,7 +427,7 @@ class Models:
         def limited(throttle: Throttle) -> BackendMiddleware:
             return lambda backend: with_limits(advised(backend), name, settings, self.limits, self.spending, throttle)
 
-        return Endpoint(name, settings, self._node_id, self._changed, limited)
+        return Endpoint(name, settings, self._node_id, self._changed, limited, self._capacities)
 
     def _configures(self, account: str) -> bool:
         """Return whether this node's config limits the account."""

@@ -27,6 +27,7 @@ from meshnode.core.text.section_names import model_section
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
+DEFAULT_PARALLEL = 64
 MAX_NAME_CHARS = 114  # the ledger's names have up to 128, and `server_account` adds 14
 _NAME = re.compile(rf"[\w.:/@-]{{1,{MAX_NAME_CHARS}}}")
 _LIMITS = ("requests_per_minute", "tokens_per_minute", "parallel_in_all", "budget_usd")
@@ -70,7 +71,7 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     api: str = "openai"
     key_file: str | None = None
     key_env: str | None = None
-    parallel: int = 64
+    parallel: int = DEFAULT_PARALLEL
     requests_per_minute: int | None = None
     tokens_per_minute: int | None = None
     parallel_in_all: int | None = None

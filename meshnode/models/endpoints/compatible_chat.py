@@ -30,6 +30,10 @@ _MISSING_MODEL = re.compile(r"(?<!not a chat )model(?! and thus)", re.I)
 _ROLE_ORDER = re.compile(rb"system|developer|\broles?\b|template", re.I)
 _FOREIGN_REASONING = re.compile(rb"encrypted|\brs_|'reasoning'", re.I)
 _MAX_OUTPUT = re.compile(rb"supports at most (\d{1,9}) completion tokens")
+#: vLLM's errors for an output limit that leaves no room for the prompt, in the wordings of its releases.
+_NO_ROOM = re.compile(
+    rb"is too large: \d+\. This model's max|than max_model_len|requested \d+ output|in the completion"
+)
 
 
 def may_reject_late_system(answer: Answer) -> bool:
@@ -140,12 +144,14 @@ def _message(answer: Answer) -> str:
 
 def _is_about_size(error: bytes) -> bool:
     """Return whether an error objects to the limit's value. vLLM then mentions both of its names."""
-    return b"too large" in error or b"context length" in error
+    return b"too large" in error or b"context length" in error or b"max_model_len" in error
 
 
 def _within_limit(chat: dict[str, Any], error: bytes) -> dict[str, Any] | None:
     """Lower the output limit to the one that an error states. Coding agents send one that suits their own vendor."""
     name = "max_tokens" if "max_tokens" in chat else "max_completion_tokens"
+    if name in chat and _NO_ROOM.search(error):  # without a limit, vLLM uses what is left of the context
+        return {field: value for field, value in chat.items() if field != name}
     found = _MAX_OUTPUT.search(error)
     is_too_high = found and isinstance(chat.get(name), int) and chat[name] > int(found[1])
     return {**chat, name: int(found[1])} if found and is_too_high else None

@@ -7,15 +7,16 @@ import time
 from collections.abc import Awaitable, Callable
 
 from meshnode.core.backoff import backoff_delay
-from meshnode.core.config.models import JobKeySettings, ModelSettings
+from meshnode.core.config.models import DEFAULT_PARALLEL, JobKeySettings, ModelSettings
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
 from meshnode.models.endpoints.api_fallback import backend_of, profile_of_provider
 from meshnode.models.endpoints.billable import billable_only
+from meshnode.models.endpoints.capacity import ServerCapacity
 from meshnode.models.endpoints.native_formats import with_native_formats
 from meshnode.models.endpoints.ollama_format import with_ollama_format
 from meshnode.models.endpoints.request_parameters import with_parameters
-from meshnode.models.endpoints.self_hosted import is_self_hosted
+from meshnode.models.endpoints.self_hosted import is_private, is_self_hosted
 from meshnode.models.endpoints.statistics import EndpointStatistics, with_statistics
 from meshnode.models.limits.prices import price_of
 from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
@@ -29,6 +30,7 @@ from meshnode.models.routing.advertisements import Offer, OfferState, fingerprin
 from meshnode.models.routing.stored_responses import IssuedIds
 
 PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
+LOCAL_PAUSE_S = 1.0  # requests try a local server this often during an outage, so that they resume after a restart
 MAX_PROBE_DELAY_S = 30.0  # also the time after which a server without a health check gets requests again
 _SEPARATE_TIERS = ("flex", "priority", "fast", "ultrafast")  # each has its own capacity at the vendor
 
@@ -37,6 +39,7 @@ class Endpoint:
     """A model offered by this node. Raises ConfigError for invalid settings; does not contact the server.
 
     limits: middleware to insert between the throttle and the provider, given that throttle.
+    capacities: those of the node's local servers, by address. The endpoint adds its own server's if it is missing.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class Endpoint:
         node_id: str,
         changed: Callable[[], None],
         limits: Callable[[Throttle], BackendMiddleware] | None = None,
+        capacities: dict[str, ServerCapacity] | None = None,
     ) -> None:
         self.name = name
         self.node_id = node_id
@@ -61,7 +65,11 @@ class Endpoint:
         self.statistics = EndpointStatistics(changed)
         self._price = price_of(name, settings)
         self._is_self_hosted = is_self_hosted(name, settings)
-        self._throttle = Throttle(settings.parallel)
+        # Other servers' profiles are read only for the requests that need them.
+        is_tagged = ":" in (settings.model or name) and is_private(settings.base or "https://api.openai.com")
+        self._may_be_local = self._is_self_hosted or (is_tagged and settings.api == "openai")
+        self._capacities = {} if capacities is None else capacities
+        self._capacity: ServerCapacity | None = None
         self._breaker = Breaker(opened=self._failed)
         self._probe_task: asyncio.Task[None] | None = None
         self._version = 0
@@ -74,10 +82,9 @@ class Endpoint:
         self._server = with_redaction(with_ollama_format(backend, self._provider, settings))
         self._limits = limits
         self._unmetered = with_throttle(self._timed(0.0), Throttle(settings.parallel))
-        limited = self._with_latency_reports(self._limited(self._throttle, 0.0))
-        self._standard = with_breaker(with_throttle(limited, self._throttle), self._breaker)
+        self._assemble(Throttle(settings.parallel))
         self._tiers: dict[tuple[str, bool], Backend] = {}
-        self._backend = with_parameters(with_statistics(self._send_at_tier, self.statistics), settings)
+        self._backend = with_parameters(with_statistics(self._send, self.statistics), settings)
 
     def _timed(self, queue_s: float) -> Backend:
         first_token_s, total_s = self.settings.first_token_timeout_s + queue_s, self.settings.timeout_s + queue_s
@@ -99,6 +106,45 @@ class Endpoint:
             self._tiers[key] = with_breaker(with_throttle(limited, throttle))
         return self._tiers[key](call)
 
+    def _assemble(self, throttle: Throttle) -> None:
+        self._throttle = throttle
+        limited = self._with_latency_reports(self._limited(throttle, 0.0))
+        self._standard = with_breaker(with_throttle(limited, throttle), self._breaker)
+
+    def _send(self, call: Call) -> Awaitable[Answer]:
+        is_due = self._may_be_local and not self.profile.is_current
+        return self._identify_and_send(call) if is_due else self._send_at_tier(call)
+
+    async def _identify_and_send(self, call: Call) -> Answer:
+        await self.identify()
+        return await self._send_at_tier(call)
+
+    async def identify(self) -> None:
+        """Read a local server's profile if that is due. Models of Ollama or llama.cpp then share its capacity."""
+        profile = self.profile
+        if self._may_be_local:
+            await profile.load(self.name)
+        if profile.ollama is not None and profile.ollama.is_cloud(profile.upstream_name(self.name)):
+            self._is_self_hosted = False
+        elif profile.ollama is not None or profile.slots is not None:
+            if self._capacity is None:
+                address = str(self.settings.base).replace("//localhost", "//127.0.0.1").rstrip("/")
+                self._capacity = self._capacities.setdefault(address, ServerCapacity())
+                self._server = self._capacity.observe(self._server)
+                self._breaker.pause_max_s = LOCAL_PAUSE_S
+                is_configured = self.settings.parallel != DEFAULT_PARALLEL
+                self._assemble(self._throttle if is_configured else self._capacity.throttle)
+            self._capacity.report(profile.slots)
+
+    async def reason_not_to_probe(self) -> str:
+        """Return why a diagnostic request would disturb an Ollama server or wait for it; empty if it would not."""
+        await self.identify()
+        if (ollama := self.profile.ollama) is None or self.state == "failing":
+            return ""
+        if await ollama.is_unloaded(self.profile.upstream_name(self.name)):
+            return f"is installed but not loaded; `meshnode ask {self.name} Hi` loads it"
+        return "is loaded, and its server is busy" if self._throttle.running else ""
+
     def _with_latency_reports(self, backend: Backend) -> Backend:
         """Report each successful request's concurrency, duration and tokens to `on_answered`."""
 
@@ -107,6 +153,8 @@ class Endpoint:
             answer = await backend(call)
 
             def on_done(error: BaseException | None, usage: Usage | None) -> None:
+                if self.profile.ollama is not None and usage is not None and call.form not in ("ollama", "embeddings"):
+                    self.profile.ollama.warn_if_shifted(self.name, usage.prompt + usage.completion)
                 if error is None and answer_status < 400 and self.on_answered is not None:
                     tokens = 1 if usage is None else usage.completion or usage.prompt or 1
                     concurrency = (running + self._throttle.running) / 2
@@ -158,7 +206,12 @@ class Endpoint:
     @property
     def is_free(self) -> bool:
         """Whether the endpoint is healthy and has a free slot."""
-        return self.statistics.in_flight < int(self._throttle.allowed) and self.state == "ok"
+        return self._load < int(self._throttle.allowed) and self.state == "ok"
+
+    @property
+    def _load(self) -> int:
+        """The running and queued requests, including those of other models that share the server's slots."""
+        return max(self.statistics.in_flight, self._throttle.running + self._throttle.waiting)
 
     def try_again(self) -> bool:
         """Clear the cooldown, circuit breaker and rejection. Return whether any was active."""
@@ -175,7 +228,7 @@ class Endpoint:
             self._version,
             self.state,
             self._throttle.advertised_places,
-            stats.in_flight,
+            self._load,
             round(stats.first_token_s * 1000, 1),
             round(stats.tokens_s, 1),
             stats.answered,
@@ -195,6 +248,8 @@ class Endpoint:
     def _failed(self) -> None:
         """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
         self.statistics.changed()
+        if self._capacity is not None:
+            self.profile.expire()
         if self._probe_task is None or self._probe_task.done():
             self._probe_task = asyncio.get_running_loop().create_task(self._probe())
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from contextvars import Context
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -27,7 +26,7 @@ from meshnode.models.translation.stream import TranslationFilter
 
 def with_ollama_format(backend: Backend, provider: Provider, settings: ModelSettings) -> Backend:
     """Wrap a backend that accepts all other formats."""
-    ollama = _OllamaFormat(backend, provider.server if isinstance(provider, OpenAI) else None, settings)
+    ollama = _OllamaFormat(backend, provider if isinstance(provider, OpenAI) else None, settings)
 
     def request(call: Call) -> Awaitable[Answer]:
         return ollama.send(call) if call.form == "ollama" else backend(call)
@@ -36,27 +35,29 @@ def with_ollama_format(backend: Backend, provider: Provider, settings: ModelSett
 
 
 class _OllamaFormat:
-    def __init__(self, backend: Backend, server: HttpConnectionPool | None, settings: ModelSettings) -> None:
+    def __init__(self, backend: Backend, provider: OpenAI | None, settings: ModelSettings) -> None:
         self._translated = with_parameters(backend, settings)
-        self._server = server
+        self._provider = provider
         self._settings = settings
-        self._root = urlsplit(settings.base or "").path.rstrip("/").removesuffix("/v1")
+        self._root = "" if provider is None else provider.server.path.removesuffix("/v1")
         self._is_ollama: bool | None = None
 
     async def send(self, call: Call) -> Answer:
-        request, server = object_of(call.body), self._server
+        request, provider = object_of(call.body), self._provider
         if (route := request.pop("route", None)) not in ollama_to_chat.ROUTES:
             raise InvalidInput(f"Ollama's API has no route {route!r}; use one of {', '.join(ollama_to_chat.ROUTES)}")
-        if server is not None and self._is_ollama is None:
+        if provider is not None and self._is_ollama is None:
             mark_reached(a_model=False)
-            await asyncio.create_task(self._identify(server), context=Context())  # not part of the request's bill
-        if server is None or not self._is_ollama:
+            await asyncio.create_task(
+                self._identify(provider.server), context=Context()
+            )  # not part of the request's bill
+        if provider is None or not self._is_ollama:
             return await self._translate(call, route, request)
         request |= {
             "model": self._settings.model or call.model,
             **({"stream": call.stream} if "embed" not in route else {}),
         }
-        reply = await server.post(f"{self._root}/api/{route}", encode(request))
+        reply = await provider.post(f"{self._root}/api/{route}", encode(request), {})
         if reply.stream is not None:
             return Answer(reply.status, chunks=_LinesAsEvents(CountedStream(reply.stream, reply.headers)))
         response = buffered_response(reply)

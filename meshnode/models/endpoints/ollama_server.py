@@ -13,13 +13,18 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
+import structlog
+
 from meshnode.errors import InvalidInput
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 
+log = structlog.get_logger("meshnode.models")
+
 #: Prompts that may be longer are always checked: a loaded model's larger context may be another client's choice.
 DEFAULT_CONTEXT_TOKENS = 4096
 SMALL_CONTEXT_TOKENS = 256  # assumed until a model's context is known
+_ADAPTED_PATHS = ("chat/completions", "completions", "embeddings")
 _CLOUD_NAME = re.compile(r":([^/:]*-)?cloud$", re.I)
 _NUM_CTX = re.compile(r"^num_ctx\s+(\d{1,9})$", re.M)
 _PROSE = (string.ascii_lowercase + " ").encode()
@@ -74,7 +79,9 @@ class OllamaServer:
 
     async def post(self, path: str, body: bytes, headers: Mapping[str, str], limit: int | None) -> UpstreamResponse:
         """Send a request, or reject it if Ollama would cut it. limit: the operator's limit on the output."""
-        request, is_native = object_of(body), path.startswith("/")
+        if not (is_native := path.startswith(self._api)) and path not in _ADAPTED_PATHS:
+            return await self._server.post(path, body, headers)
+        request = object_of(body)
         model = request["model"]
         if is_native and limit and isinstance(options := request.get("options") or {}, dict):
             request["options"] = {**options, "num_predict": _lowest(options.get("num_predict"), limit)}
@@ -84,7 +91,7 @@ class OllamaServer:
         most_tokens = (len(body) + len(body.translate(None, _PROSE))) // 2
         fitting_tokens = min(self.context_tokens or SMALL_CONTEXT_TOKENS, DEFAULT_CONTEXT_TOKENS)
         if is_native:
-            request.setdefault("truncate", False)
+            request = {"truncate": False, "shift": False, **request}
         elif most_tokens > fitting_tokens and not self.is_cloud(model):
             is_cut = await (self._drops_messages(request) if path == "chat/completions" else self._cuts_text(request))
             if is_cut or self.context_tokens is None:
@@ -92,6 +99,12 @@ class OllamaServer:
             if is_cut:
                 return _too_long(model, self.context_tokens)
         return await self._server.post(path, encode(request), headers)
+
+    def warn_if_shifted(self, model: str, tokens: int) -> None:
+        """Log that a response has outgrown the context, since Ollama then forgets part of the prompt and continues."""
+        if self.context_tokens is not None and tokens > self.context_tokens and not self.is_cloud(model):
+            advice = "set max_tokens, or raise OLLAMA_CONTEXT_LENGTH"
+            log.warning(f"a response outgrew the context, so Ollama dropped part of its prompt; {advice}", model=model)
 
     async def _drops_messages(self, request: dict[str, Any]) -> bool:
         if not isinstance(messages := request.get("messages"), list):

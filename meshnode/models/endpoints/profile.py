@@ -16,8 +16,9 @@ from time import monotonic
 from typing import Any
 
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import MeshError
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.models.endpoints.billable import mark_reached
+from meshnode.models.endpoints.ollama_server import OllamaServer
 from meshnode.models.http_client import HttpConnectionPool
 from meshnode.models.json_bodies import object_of
 from meshnode.models.limits.price_list import find_listed
@@ -25,6 +26,7 @@ from meshnode.models.request_types import Form
 
 LOOKUP_TIMEOUT_S = 3.0
 LOOKUP_INTERVAL_S = 300.0  # a server may restart with another model or context size
+SLOW_LOOKUP_INTERVAL_S = 30.0  # after a timeout, since waiting again soon would slow every request
 TEXT_APIS: frozenset[Form] = frozenset({"chat", "responses", "messages"})
 
 #: The `owned_by` values of llama.cpp, its proxy llama-swap, and Ollama. Their /v1/messages and /v1/responses silently
@@ -65,6 +67,8 @@ class EndpointProfile:
         self.apis: set[Form] = set(forms) - (TEXT_APIS - set(settings.apis or TEXT_APIS))
         self.confirmed: set[Form] = set(settings.apis or ())
         self.is_partial = False  # see _PARTIAL_SERVERS
+        self.ollama: OllamaServer | None = None
+        self.slots: int | None = None  # as llama.cpp reports them
         self.tools_need_responses = False
         self.rejects_late_system = False
         self.rejects_max_tokens = False
@@ -83,7 +87,11 @@ class EndpointProfile:
 
     def context_tokens(self, model: str) -> int | None:
         """Return the context length, if it is known. A local server's depends on how it was started."""
-        if known := self._settings.context_tokens or self._context_tokens:
+        if (
+            known := self._settings.context_tokens
+            or (self.ollama and self.ollama.context_tokens)
+            or self._context_tokens
+        ):
             return known
         listed = find_listed(self.upstream_name(model), self._settings.base)
         return None if listed is None else listed.info.context_window
@@ -96,6 +104,17 @@ class EndpointProfile:
     def learn_max_output(self, tokens: int) -> None:
         """Record the output limit that an error has stated."""
         self._max_output_tokens = tokens
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `load` has nothing to do."""
+        return self._server is None or (
+            monotonic() < self._next_lookup_at and bool(self._lookup and self._lookup.done())
+        )
+
+    def expire(self) -> None:
+        """Make the next `load` read the server again, which may have restarted."""
+        self._next_lookup_at = -math.inf
 
     async def load(self, model: str) -> None:
         """Read the server's model list if that is due. Never raises."""
@@ -111,17 +130,17 @@ class EndpointProfile:
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 reply = await server.get(self._list_path, self._list_headers)
+                if reply.status == 503:  # llama.cpp's status while it loads the model
+                    self.expire()
+                elif reply.status == 200:
+                    with suppress(InvalidInput):
+                        await self._read(server, object_of(reply.body or b""), model, reply.headers.get("server", ""))
         except TimeoutError:
-            return  # waiting again soon would slow every request
+            self._next_lookup_at = monotonic() + SLOW_LOOKUP_INTERVAL_S
         except MeshError:
-            reply = None
-        if reply is None or reply.status == 503:  # llama.cpp's status while it loads the model
-            self._next_lookup_at = -math.inf
-        elif reply.status == 200:
-            with suppress(MeshError):
-                self._read(object_of(reply.body or b""), model, reply.headers.get("server", ""))
+            self.expire()
 
-    def _read(self, listing: dict[str, Any], model: str, software: str) -> None:
+    async def _read(self, server: HttpConnectionPool, listing: dict[str, Any], model: str, software: str) -> None:
         listed = listing.get("data") or listing.get("models")
         entries = [one for one in listed if isinstance(one, dict)] if isinstance(listed, list) else []
         self.is_partial = software == "llama.cpp" or any(one.get("owned_by") in _PARTIAL_SERVERS for one in entries)
@@ -132,6 +151,13 @@ class EndpointProfile:
             parts = [one for one in (entry, entry.get("meta"), entry.get("top_provider")) if isinstance(one, dict)]
             self._context_tokens = _count(parts, _CONTEXT_FIELDS)
             self._max_output_tokens = _count(parts, _OUTPUT_FIELDS) or self._max_output_tokens
+        self.ollama = await OllamaServer.identify(server, [str(one.get("id")) for one in entries])
+        if self.ollama is not None:
+            self.is_partial = True
+            await self.ollama.read_context(model)
+        elif software == "llama.cpp" or any(one.get("owned_by") == "llamacpp" for one in entries):
+            properties = await server.get(f"{server.path.removesuffix('/v1')}/props")
+            self.slots = _count([object_of(properties.body or b"")], ("total_slots",))
 
 
 def _count(parts: list[dict[str, Any]], names: tuple[str, ...]) -> int | None:

@@ -16,7 +16,7 @@ from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form
 
 _LIMITS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-_GENERATING: frozenset[Form] = frozenset({"chat", "responses", "messages", "completions"})
+_GENERATING: frozenset[Form] = frozenset({"chat", "responses", "messages", "completions", "ollama"})
 #: By format, where a chat parameter goes: a field, and optionally a field within that.
 _PLACES: Mapping[Form, Mapping[str, tuple[str, ...]]] = {
     "responses": {
@@ -25,6 +25,10 @@ _PLACES: Mapping[Form, Mapping[str, tuple[str, ...]]] = {
         "verbosity": ("text", "verbosity"),
     },
     "messages": {"reasoning_effort": ("output_config", "effort"), "stop": ("stop_sequences",)},
+    "ollama": {
+        "max_tokens": ("options", "num_predict"),
+        **{name: ("options", name) for name in ("temperature", "top_p", "top_k", "seed", "num_ctx")},
+    },
 }
 
 

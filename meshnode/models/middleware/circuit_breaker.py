@@ -45,7 +45,7 @@ class Breaker:
         self._opened = opened
         self._threshold = failures
         self._pause_s = pause_s
-        self._pause_max_s = pause_max_s
+        self.pause_max_s = pause_max_s
         self._pause_now_s = pause_s
         self._next_try = 0.0
         self._is_responding = False  # whether the last failure was an error from a running server
@@ -70,7 +70,7 @@ class Breaker:
             wait_s = self._next_try - now
             raise Unreachable(f"{self.reason} ({self.failures} times in a row)", retry_after_s=wait_s)
         self._next_try = now + self._pause_now_s * chance.uniform(0.8, 1.2)
-        self._pause_now_s = backoff_delay(self._pause_now_s, self._pause_max_s)
+        self._pause_now_s = backoff_delay(self._pause_now_s, self.pause_max_s)
 
     def record_failure(self, call: Call, reason: str, *, is_responding: bool = False) -> bool:
         """Record a failure. Return whether it follows the request: the server has served another since it last failed.

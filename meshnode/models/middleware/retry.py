@@ -106,6 +106,8 @@ async def request_with_retry(
         outage_ends = None if reached else outage_ends or loop.time() + policy.outage_s
         wait_s = min(filter(None, (one.retry_after_s for one in waiting)), default=None)
         pause_s = _pause_s(policy, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)
+        if wait_s is None and outage_ends:  # keep trying until the end, since a restart may take nearly that long
+            pause_s = min(pause_s, max(policy.first_pause_s, (outage_ends - loop.time()) / 2))
         if call.has_fallback or loop.time() + pause_s > min(deadline, outage_ends or deadline):
             if not waiting:
                 reason = absence() or f"no node offers the model {call.model!r} any more"

@@ -31,10 +31,10 @@ class Throttle:
     An overload response lowers the limit, once per round of concurrent requests. Successes raise it quickly to near the
     last overload level and slowly beyond (like TCP: RFC 9438, sections 4.4 to 4.6). Requests pause for the server's
     retry delay, or at least for a cooldown that doubles with each consecutive overload. Nodes thus converge on their
-    shares of an unknown limit.
+    shares of an unknown limit. is_patient: requests may queue for longer than `WAIT_S`.
     """
 
-    def __init__(self, places: int, *, waiting: int = MAX_QUEUED) -> None:
+    def __init__(self, places: int, *, waiting: int = MAX_QUEUED, is_patient: bool = False) -> None:
         self.places = places
         self.running = 0
         self.successes = 0
@@ -42,6 +42,7 @@ class Throttle:
         self.paused_until = 0.0  # on the loop's clock
         self._queue: FairQueue[asyncio.Future[None]] = FairQueue()
         self._waiting_max = waiting
+        self._is_patient = is_patient
         self._round = 0
         self._overload_level = float(places)  # concurrency when the last overload began
         self._overloaded_at = -math.inf
@@ -104,7 +105,7 @@ class Throttle:
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.push(flow, slot, first=first)
         try:
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(None if self._is_patient else WAIT_S):
                 await slot
         except BaseException as error:
             self._queue.remove(flow, slot)

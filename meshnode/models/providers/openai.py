@@ -6,7 +6,7 @@ which servers omit token usage. The usage event is hidden from clients that did 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Collection, Mapping
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,7 @@ class OpenAI:
         if key is not None:
             headers = {"api-key": key} if settings.api == "azure" else {"authorization": f"Bearer {key}"}
         self._model = settings.model
+        self._max_output_tokens = settings.max_output_tokens
         self._streams = StreamsWithUsage()
         headers = {**settings.extra_headers(), **headers}
         self.server = HttpConnectionPool(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
@@ -59,6 +60,12 @@ class OpenAI:
         """Return embeddings for the input texts."""
         return await self.generate(call)
 
+    def post(self, path: str, body: bytes, headers: Mapping[str, str]) -> Awaitable[UpstreamResponse]:
+        """Send a request to one of the server's routes."""
+        if (ollama := self.profile.ollama) is not None:
+            return ollama.post(path, body, headers, self._max_output_tokens)
+        return self.server.post(path, body, headers)
+
     async def is_reachable(self) -> bool:
         """Return whether the server responds."""
         return await self.server.is_reachable()
@@ -79,4 +86,4 @@ class OpenAI:
 
     def _post(self, call: Call, changes: dict[str, Any]) -> Awaitable[UpstreamResponse]:
         body = encode({**call.fields, "model": self._model or call.model, **changes})
-        return self.server.post(PATHS[call.form], body, call.headers)
+        return self.post(PATHS[call.form], body, call.headers)

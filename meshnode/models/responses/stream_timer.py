@@ -21,7 +21,7 @@ class StreamTimer:
 
     __slots__ = (
         "_cancelling", "_deadline", "_depth", "_due", "_expired", "_first_token_s", "_gap_s", "_handle", "_handle_due",
-        "_loop", "_task", "_total_s", "has_started", "is_thinking",
+        "_is_queued", "_loop", "_task", "_total_s", "has_started", "is_thinking",
     )  # fmt: skip
 
     def __init__(self, first_token_s: float, gap_s: float, total_s: float) -> None:
@@ -34,7 +34,7 @@ class StreamTimer:
         self._handle: asyncio.TimerHandle | None = None
         self._handle_due = math.inf
         self._depth = 0
-        self._expired = False
+        self._expired = self._is_queued = False
         self.is_thinking = True
         self.has_started = False  # whether the response has been returned to the caller
 
@@ -43,6 +43,13 @@ class StreamTimer:
         self._due = self._loop.time() + (self._first_token_s if self.is_thinking else self._gap_s)
         if self._handle is None or self._due < self._handle_due:
             self._schedule()
+
+    def set_queued(self, is_queued: bool) -> None:
+        """Suspend the limits while the request may be in the server's own queue. They start over once it is not."""
+        if self._is_queued and not is_queued:
+            self._deadline = self._loop.time() + self._total_s
+            self.restart()
+        self._is_queued = is_queued
 
     def close(self) -> None:
         """Cancel the loop timer."""
@@ -75,8 +82,8 @@ class StreamTimer:
 
     def _on_timer(self) -> None:
         self._handle = None
-        if self._task is None or self._expired:
-            return  # nobody is waiting for the server
+        if self._task is None or self._expired or self._is_queued:
+            return  # nobody is waiting for the server, or it is working on other requests
         if min(self._due, self._deadline) > self._handle_due:
             self._schedule()
         else:

@@ -110,8 +110,12 @@ _MISSING_WORDS = re.compile(
 )
 _MODEL_REFUSED = re.compile(r"access to (the |this )?model|model_permission|model_terms", re.I)
 _TOO_LONG = re.compile(
-    r"context[ _](length|size|window)|(prompt|input) is too long|^request too large|maximum number of tokens", re.I
+    r"context[ _](length|size|window)|(prompt|input) is too long|^request too large|maximum number of tokens"
+    r"|too large to process|greater than max_model_len",  # llama.cpp's for an embedding, and vLLM's for the output
+    re.I,
 )
+_SHARED_CONTEXT_FULL = "Context size has been exceeded"  # llama.cpp's, when concurrent requests overflow it together
+_OUTPUT_TOO_LONG = "'max_tokens' or 'max_completion_tokens' is too large"  # vLLM's
 _TEMPLATE = re.compile(r"chat template|jinja|roles must alternate|system message must be", re.I)
 _MODERATION = re.compile(r"flagged|moderation|content[ _](policy|filter)|safety[ _]check", re.I)
 _UNSUPPORTED = re.compile(r"support|not a chat model", re.I)
@@ -191,7 +195,9 @@ def _classify(status: int, headers: Mapping[str, str], error: Mapping[str, Any])
         is_about_model = "not found for API version" in message  # Gemini's, which also mentions support
         is_about_request = _UNSUPPORTED.search(message) or _STORED_OBJECT.search(message)
         return Verdict.UNSUPPORTED if is_about_request and not is_about_model else Verdict.MISSING
-    if status in (405, 413, 501) or _TOO_LONG.search(f"{codes} {own_words}"):
+    if status == 500 and message.startswith(_SHARED_CONTEXT_FULL):
+        return Verdict.BUSY
+    if status in (405, 413, 501) or message.startswith(_OUTPUT_TOO_LONG) or _TOO_LONG.search(f"{codes} {own_words}"):
         return Verdict.UNSUPPORTED
     if category is Category.FAILED:  # llama.cpp and Ollama respond with 500 if the chat template raises
         return Verdict.UNSUPPORTED if _TEMPLATE.search(message) else Verdict.FAILED
