@@ -66,8 +66,8 @@ def doctor(
     """Diagnose problems and suggest fixes.
 
     Checks this machine, its nodes, and each HOST:PORT as a joining node would use it: DNS name, gossip, mesh key,
-    clock, address and channels. Requests one token from each model. Exit 1 on a problem; hints do not affect the exit
-    code.
+    clock, address and channels. Requests one token from each model, unless Ollama would have to load it. Exit 1 on a
+    problem; hints do not affect the exit code.
     """
     probed = list(dict.fromkeys([*addresses, *seeds]))
     for address in probed:

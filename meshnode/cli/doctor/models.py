@@ -85,7 +85,7 @@ def _check_endpoint(
 def _to_check(one: dict[str, Any]) -> DoctorCheck:
     title = f"model {one['model']} at {one['node']}"
     if not one["error"]:
-        return DoctorCheck(title, True, f"answers in {one['took_s']:.2f} s")
+        return DoctorCheck(title, True, one.get("skipped") or f"answers in {one['took_s']:.2f} s")
     section = f"{model_section(one['model'])} on {one['node']}"
     advice = {
         0: f"start its model server, or correct `base` in {section}",

@@ -51,8 +51,15 @@ class PeerRequests:
             raise Unreachable(f"this node no longer offers the model {message.call.model!r}")
         if isinstance(endpoint, ServerPool) and message.server in range(len(endpoint.servers)):
             endpoint = endpoint.servers[message.server or 0]
+        if message.is_probe and isinstance(endpoint, Endpoint):
+            return self._probe(endpoint, message.call, caller.peer)
         answer = self._streamed if message.call.stream else self._whole
         return answer(endpoint, message.call, caller.peer)
+
+    async def _probe(self, endpoint: Endpoint, call: Call, peer: str) -> ResponsePart:
+        if reason := await endpoint.reason_not_to_probe():
+            return ResponsePart(reason.encode(), 204, whole=True)
+        return await self._whole(endpoint, call, peer)
 
     async def _whole(self, endpoint: LocalEndpoint, call: Call, peer: str) -> ResponsePart:
         with self._track_request(peer), self._wait_reporter.serving(call, peer):

@@ -50,7 +50,8 @@ class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
 class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
     """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set.
 
-    server: the index of one server of a pool, for diagnosis.
+    server: the index of one server of a pool, for diagnosis. is_probe: if the request would disturb the server, reply
+    with status 204 and the reason instead.
     """
 
     command: ClassVar[str] = "mesh.models.ask"
@@ -58,6 +59,7 @@ class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
 
     call: Call
     server: int | None = None
+    is_probe: bool = False
 
 
 class DeliveryBarrier(Request[bool], array_like=True, frozen=True):

@@ -78,7 +78,7 @@ async def _checked(node: ServedNode, node_id: str, offer: Offer) -> dict[str, An
     began = time.monotonic()
     probes = (_probe(node, node_id, described["node"], offer.model, server) for server in range(offer.servers))
     results = await asyncio.gather(*probes)
-    failing = [number for number, (_, error) in enumerate(results, 1) if error]
+    failing = [number for number, (status, error) in enumerate(results, 1) if error and status != 204]
     status, error = results[failing[0] - 1 if failing else 0]
     if failing and offer.servers > 1:
         error += f" (server {', '.join(map(str, failing))} of {offer.servers})"
@@ -86,18 +86,21 @@ async def _checked(node: ServedNode, node_id: str, offer: Offer) -> dict[str, An
         "model": described["model"],
         "node": described["node"],
         "status": status,
-        "error": error,
+        "error": error if failing else "",
+        **({"skipped": error} if status == 204 else {}),
         "took_s": round(time.monotonic() - began, 3),
     }
 
 
 async def _probe(node: ServedNode, node_id: str, node_name: str, model: str, server: int) -> tuple[int, str]:
-    """Return the status of one server's response, or 0, and its error, if any."""
+    """Return the status of one server's response, or 0, and its error, if any. For 204, why it was not probed."""
     errors: list[tuple[int, str]] = []
     try:
         for form, body in _PROBES:
             call = Call(model, form, msgspec.json.encode({"model": model, **body}))  # type: ignore[arg-type]
-            part = await node.mesh.request(node_id, ModelRequest(call, server), timeout_s=CHECK_TIMEOUT_S)
+            part = await node.mesh.request(node_id, ModelRequest(call, server, True), timeout_s=CHECK_TIMEOUT_S)
+            if part.status == 204:
+                return part.status, part.body.decode()
             status, error = part.status, "" if part.status < 400 else _error_message(part)
             if status not in (400, 404, 422):
                 break  # otherwise the next probe may succeed
