@@ -118,7 +118,10 @@ def _key_source(base: str, model: str) -> Callable[[], str]:
 def _capabilities(original: Callable[..., Any], lm: Any, *args: Any) -> Any:
     found = _upstream(lm)
     if found is None or found[1].api != "gemini":
-        return original(_stand_in(lm), *args)
+        features = original(stand_in := _stand_in(lm), *args)
+        if stand_in is lm and str(lm.model).startswith(PREFIX):  # as openai/NAME, which small models depend on
+            return dataclasses.replace(features, params=features.params | {"response_format"})
+        return features
     # The gateway translates chat requests for Gemini, so only the model's features carry over.
     gemini, of_chat = copy.copy(lm), original(lm, *args)
     gemini.model = f"gemini/{found[1].model}"
