@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from meshnode.core.backoff import backoff_delay
-from meshnode.errors import MeshTimeout, Overloaded
+from meshnode.errors import InvalidInput, MeshTimeout, Overloaded
 from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
+from meshnode.models.middleware.oversized import OversizedRequests
 from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.responses.error_messages import format_cooldown, format_retry_delay
 from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, summarize_error
@@ -204,6 +205,7 @@ class Throttle:
 def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
     """Wrap a backend in a concurrency limit."""
     throttle = places if isinstance(places, Throttle) else Throttle(places)
+    oversized = OversizedRequests()
 
     async def request(call: Call) -> Answer:
         flow = flow_of(call)
@@ -224,9 +226,15 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
             raise
         if answer.status < 400:
             throttle.record_success()
+            oversized.record_success(call)
         elif verdict_of(answer) is Verdict.BUSY and may_retry_here(answer, Verdict.BUSY) and not call.has_fallback:
             wait_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000
-            throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
+            try:
+                if answer.status != 429 or call.tier == "flex" or not oversized.is_suspect(call, answer):
+                    throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
+            except InvalidInput:
+                throttle.leave(flow)
+                raise
         answer.when_read(lambda _, __: throttle.leave(flow))
         return answer
 
