@@ -92,7 +92,7 @@ class Stub:
         method, path, _ = request_line.split(" ")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         body = await reader.readexactly(int(headers.get("content-length", "0")))
-        if method == "GET" and self.models is not None and path.partition("?")[0].endswith("/models"):
+        if method == "GET" and self.models is not None and path.partition("?")[0].endswith(("/models", "/props")):
             text = json.dumps({"object": "list", "data": self.models}).encode()
             writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(text), text))
             return True

@@ -18,7 +18,7 @@ import pytest
 
 from channels.rng import chance
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import MeshError, RemoteError, UnknownMethod, Unreachable
+from meshnode.errors import InvalidInput, MeshError, RemoteError, UnknownMethod, Unreachable
 from meshnode.models.endpoints import local as endpoints
 from meshnode.models.endpoints import statistics as endpoint_statistics
 from meshnode.models.endpoints.local import Endpoint
@@ -53,7 +53,8 @@ OUTAGES: list[tuple[int, dict[str, Any], dict[str, str]]] = [
 ]
 FAULTS = [*OUTAGES, "down", "reset", "silent", "web page"]
 #: The status that a working server gives to each kind of bad request.
-BAD_REQUESTS = {"crash": 500, "invalid": 400, "absent": 404}
+BAD_REQUESTS = {"crash": 500, "invalid": 400, "absent": 404, "oversized": 429}
+OVERSIZED = "word " * 10_000
 
 
 def now() -> float:
@@ -79,7 +80,7 @@ class Vendor:
         if fault == "web page":
             return buffered_response(UpstreamResponse(200, {}, b"<html>", None))
         if fault is None and (status := BAD_REQUESTS.get(json.loads(call.body)["kind"])):
-            fault = (status, {"message": "Cannot process this."}, {})
+            fault = (status, {"message": "Cannot process this."}, {"retry-after": "30"} if status == 429 else {})
         if fault is not None:
             status, error, headers = fault
             return buffered_response(UpstreamResponse(status, headers, json.dumps({"error": error}).encode(), None))
@@ -123,7 +124,8 @@ async def simulate(layout: str, rng: Random, servers: list[Endpoint]) -> None:
     dispatcher, numbers, served = dispatcher_for(layout, servers), count(), 0
 
     def request(user: str, kind: str) -> Call:
-        body = {"kind": kind, "messages": [{"role": "user", "content": str(next(numbers))}]}
+        content = f"{next(numbers)} {OVERSIZED if kind == 'oversized' else ''}"
+        body = {"kind": kind, "messages": [{"role": "user", "content": content}]}
         return Call("m", "chat", json.dumps(body).encode(), origin=Origin(user=user))
 
     async def send_bad(user: str, kind: str) -> None:
@@ -187,3 +189,32 @@ def test_valid_request_succeeds_while_one_endpoint_is_healthy(
 def test_requests_queued_for_a_hung_server_fail_over_at_its_first_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Overload responses lower a server's limit to one slot, and then it hangs with a queue."""
     run_seed(446, "pool", monkeypatch)
+
+
+@pytest.mark.parametrize("quota", [None, "5000"])
+def test_a_request_above_the_whole_token_quota_fails_alone(quota: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Limited(Vendor):
+        async def generate(self, call: Call) -> Answer:
+            response = await super().generate(call)
+            if quota and response.status == 429:
+                response.headers = {**response.headers, "x-ratelimit-limit-tokens": quota}
+            return response
+
+    async def main() -> None:
+        server = Endpoint("m", ModelSettings(base="http://s"), "n", lambda: None)
+        dispatcher = dispatcher_for("nodes", [server])
+
+        def send(kind: str, text: str) -> Any:
+            return dispatcher.ask(Call("m", "chat", json.dumps({"kind": kind, "input": text}).encode()))
+
+        oversized = asyncio.ensure_future(send("oversized", OVERSIZED))
+        while not oversized.done():
+            began = now()
+            assert (await send("valid", "Hi")).status == 200
+            assert now() - began < 2 * LATENCY_S
+        assert isinstance(oversized.exception(), InvalidInput)
+        assert now() < (1 if quota else 120)
+        await server.aclose()
+
+    monkeypatch.setattr(endpoints, "provider_of", lambda *_: Limited(None))
+    run(main())

@@ -14,7 +14,8 @@ from meshnode.core.config.models import checked, resolve_paths
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.errors import ConfigError
 from meshnode.models.endpoints.local import Endpoint
-from meshnode.models.request_types import Backend
+from meshnode.models.request_types import Backend, Call
+from meshnode.models.responses.verdicts import Verdict, verdict_of
 from meshnode.models.routing.prompt_prefixes import prompt_of
 from tests.meshnode.models.stub import Stub, StubHandler, completion, whole
 from tests.meshnode.models.test_mesh import mesh
@@ -183,3 +184,19 @@ async def test_several_keys_share_the_load_and_fail_over(tmp_path: Path) -> None
     secrets = ConfiguredSecrets()
     secrets.add_settings({"models": models}, tmp_path)
     assert secrets.values >= {"made-up-empty-key", "made-up-funded-key"}
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "'max_tokens' or 'max_completion_tokens' is too large: 9000. This model's maximum context length is 4096",
+        "max_tokens=9000 cannot be greater than max_model_len=4096. Please request fewer output tokens.",
+        "This model's maximum context length is 4096 tokens. However, you requested 9000 output tokens and your prompt",
+    ],
+)
+async def test_vllm_gets_a_translated_request_again_without_a_limit_that_is_too_high(message: str) -> None:
+    async with endpoint(rejection(message), completion("a"), rejection(message), apis=["chat"]) as (stub, send):
+        body = b'{"max_tokens":9000,"messages":[{"role":"user","content":"Hi"}]}'
+        assert (await send(Call("small", "messages", body))).status == 200
+        assert limits_sent(stub) == [{"max_tokens": 9000}, {}]
+        assert verdict_of(await send(call(max_tokens=9000))) is Verdict.UNSUPPORTED
