@@ -23,6 +23,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -50,6 +51,19 @@ APP = "examples.app:app"
 def main(arguments: list[str] | None = None) -> int:
     """Run the demo; return 0 if every step passed its check."""
     options = _options(arguments)
+
+    def run(directory: Path, report: Report) -> int:
+        report.title(options.nodes)
+        dspy_demo.prepare(directory)
+        dev = _data(directory / "data", options.examples, report)
+        with Processes(directory) as processes:
+            return asyncio.run(_run(processes, dev, directory, report, options))
+
+    return isolated(run)
+
+
+def isolated(run: Callable[[Path, Report], int]) -> int:
+    """Run a demo in a temporary directory, apart from the user's nodes and settings. Return its exit code."""
     leave_on_signals()
     for name in [name for name in os.environ if name.startswith("MESHNODE_")]:
         del os.environ[name]  # ignore the user's node settings
@@ -62,11 +76,7 @@ def main(arguments: list[str] | None = None) -> int:
         os.environ.update(MESHNODE_RUNTIME_DIR=f"{directory}/run", MESHNODE_MESH_DIR=f"{directory}/mesh")
         os.environ["TMPDIR"] = directory  # a killed node can't remove its sockets
         try:
-            report.title(options.nodes)
-            dspy_demo.prepare(Path(directory))
-            dev = _data(Path(directory) / "data", options.examples, report)
-            with Processes(Path(directory)) as processes:
-                return asyncio.run(_run(processes, dev, Path(directory), report, options))
+            return run(Path(directory), report)
         except (Failed, meshnode.MeshError) as error:
             report.note(f"the demo failed: {error}")
             return 1

@@ -45,14 +45,14 @@ def missing(model: str = MODEL) -> str | None:
     """Return why the model cannot be served yet, or None if it can. Does not use the network."""
     if _program() is None:
         return NO_SERVER
-    if not _file(model).exists():
+    if not file_of(model).exists():
         return "SmolLM2 is not downloaded; run `python -m examples.llama --fetch`"
     return None
 
 
 def fetch(model: str = MODEL) -> Path:
     """Return the GGUF file, downloading it if needed. A folder is always reconverted. Raises Failed."""
-    file = _file(model)
+    file = file_of(model)
     if not file.exists() or Path(model).is_dir():
         if importlib.util.find_spec("gguf") is None or importlib.util.find_spec("huggingface_hub") is None:
             raise Failed("model conversion dependencies are missing: pip install '.[llama]'")
@@ -73,14 +73,18 @@ def serve(file: Path, port: int, *, key: str | None = None, ready_file: Path | N
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit())
     with _server(file, port, key) as address:
-        base = f"{address}/v1"
-        sys.stdout.write(f"{base}\n")
-        sys.stdout.flush()
-        if ready_file is not None:
-            partial = ready_file.with_name(ready_file.name + ".partial")
-            partial.write_text(json.dumps({"base": base}))
-            partial.replace(ready_file)
+        announce(f"{address}/v1", ready_file)
         signal.pause()
+
+
+def announce(base: str, ready_file: Path | None) -> None:
+    """Print a server's URL, and write it to the ready file."""
+    sys.stdout.write(f"{base}\n")
+    sys.stdout.flush()
+    if ready_file is not None:
+        partial = ready_file.with_name(ready_file.name + ".partial")
+        partial.write_text(json.dumps({"base": base}))
+        partial.replace(ready_file)
 
 
 def _program() -> str | None:
@@ -88,7 +92,7 @@ def _program() -> str | None:
     return shutil.which("llama-server") or shutil.which("llama-server", path=str(Path(sys.executable).parent))
 
 
-def _file(model: str) -> Path:
+def file_of(model: str = MODEL) -> Path:
     """Return the model's GGUF path, which may not exist yet."""
     if model.endswith(".gguf"):
         return Path(model)
@@ -105,7 +109,7 @@ def _server(file: Path, port: int, key: str | None) -> Iterator[str]:
     command = [program, "--model", str(file), "--alias", file.stem, *SETTINGS, *(["--api-key", key] if key else [])]
     with tempfile.TemporaryFile() as log:
         for _ in range(1 if port else ATTEMPTS):  # another process may bind the port first
-            chosen = port or _free_port()
+            chosen = port or free_port()
             server = subprocess.Popen(
                 [*command, "--host", "127.0.0.1", "--port", str(chosen)],
                 stdin=subprocess.DEVNULL,
@@ -137,7 +141,8 @@ def _wait_healthy(server: subprocess.Popen[bytes], address: str) -> bool:
     return False
 
 
-def _free_port() -> int:
+def free_port() -> int:
+    """Return a loopback port that is free at the moment."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         return int(taken.getsockname()[1])

@@ -17,6 +17,7 @@ from rich.table import Table
 if TYPE_CHECKING:
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.jobs.reader import JobResult
+    from meshnode.optimization.results import HeldOut
 
 LABEL = 12
 
@@ -216,6 +217,33 @@ class Report:
     def note(self, why: str) -> None:
         """Print the reason the demo is stopping early."""
         self._console.print(f"  [red]{escape(why)}[/red]", soft_wrap=True)
+
+    def llm_task(self, server: str, labels: Sequence[str], train: int, dev: int, test: int) -> None:
+        """Print the heading of the demo with a real model."""
+        self._console.print("\n[bold]meshnode[/bold]: a real model gets better; the coordinator is killed mid-search\n")
+        self._line("task", f"name the intent of a request: {', '.join(labels)}")
+        self._line("data", f"model-labelled requests: {train} for demos, {dev} to score on, {test} held out")
+        self._line("model", f"SmolLM2 with 135 million parameters, on {server}, with one thread")
+
+    def trial_done(self, done: int, total: int, best: float | None, owner: str) -> None:
+        """Report a search's progress."""
+        self._line("search", f"{done} of {total} trials, coordinated by {owner}; best score {best or 0:.1f}")
+
+    def search_killed(self, name: str, pid: int) -> None:
+        """Report that a search has lost its coordinator."""
+        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red]")
+
+    def llm_scores(self, scores: Mapping[str, EvaluationResult], held_out: HeldOut, seconds: float) -> None:
+        """Print the held-out scores, and the result's paired improvement over the base."""
+        self._console.print()
+        for position, (name, result) in enumerate(scores.items()):
+            low, high = result.interval or (0.0, 100.0)
+            text = f"{name:<14}{result.score:5.1f}  (95 % interval {low:.1f} to {high:.1f})"
+            self._line("" if position else "held out", text)
+        low, high = held_out.difference_interval
+        verdict = "established" if held_out.established else "not established"
+        self._line("improvement", f"{held_out.difference:+.1f} over no demos ({low:+.1f} to {high:+.1f}); {verdict}")
+        self._line("time", f"{seconds:.0f} s")
 
     def _line(self, label: str, text: str) -> None:
         # soft_wrap keeps lines intact in a pipe; a terminal wraps them itself.

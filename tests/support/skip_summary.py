@@ -14,7 +14,7 @@ REQUIREMENTS = {
     "no redis-server": "Redis (apt-get install redis-server)",
     "no chromium": "Chromium (apt-get install chromium-headless-shell)",
     "no promtool": "promtool (apt-get install prometheus)",
-    r"llama\.cpp|SmolLM2": "a real model (make llm)",
+    r"llama\.cpp|Ollama|SmolLM2": "a real model (make llm)",
     "network namespaces|iptables": "network namespaces (as root, with iproute2 and iptables)",
     r"\bmount|run as root": "root privileges (run as root)",
 }

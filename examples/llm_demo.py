@@ -1,0 +1,119 @@
+"""`make demo-llm`: three nodes make a real language model better at a task, and one of them is killed on the way.
+
+1. Serve SmolLM2 with Ollama (ollama.py) if that is installed, and otherwise with llama.cpp (llama.py).
+2. Start a node that offers the model, and three nodes with the program in intents/app.py.
+3. Submit a search for demos as a detached run, and kill the node that coordinates it after the first trial.
+4. Print the held-out scores of the base, of random demos and of the result. Exit with code 1 unless the result beats
+   the base.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+import time
+from pathlib import Path
+
+import meshnode
+from examples import llama, ollama
+from examples.demo import isolated
+from examples.intents import app as task
+from examples.processes import Failed, Process, Processes, wait_for_voters
+from examples.report import Report
+from meshnode.optimization.results import OptimizationResult
+
+APP = "examples.intents.app:app"
+NODES = ("node-1", "node-2", "node-3")
+SEED = 0
+STALL_S = 900.0  # for one trial, or the held-out examples
+
+
+def main() -> int:
+    """Run the demo; return 0 if the model has improved."""
+    return isolated(lambda directory, report: asyncio.run(_run(directory, report)))
+
+
+async def _run(directory: Path, report: Report) -> int:
+    server = llama if ollama.program() is None else ollama
+    if reason := server.missing():
+        raise Failed(f"{reason}, or run `make demo-llm`")
+    train, dev, test = task.split(task.load(), SEED)
+    report.llm_task(
+        "Ollama" if server is ollama else "llama.cpp", task.labels_of(test), len(train), len(dev), len(test)
+    )
+    with Processes(directory) as processes:
+        began = time.monotonic()
+        seed, nodes = await _start_mesh(processes, server.__name__)
+        report.mesh(len(nodes) + 1, time.monotonic() - began, seed)
+        config = meshnode.Config(name="laptop", port=0, role="client", http=False, seeds=(seed,), app=APP, workers=0)
+        async with meshnode.Node(config, app=task.app) as laptop:
+            found = await _optimize_and_kill(laptop, nodes, task.Split(train, dev, test), report)
+            states = {
+                "no demos": {},
+                "random demos": {"demos": random.Random(SEED).sample(train, task.DEMOS)},
+                "the result": found.state,
+            }
+            scores = {}
+            for name, state in states.items():  # the mesh's cache has the responses for the first and the last
+                scores[name] = await laptop.evaluate(task.PROGRAM, test, metric="exact", state=state)
+    assert found.held_out is not None
+    report.llm_scores(scores, found.held_out, time.monotonic() - began)
+    if any(result.failed for result in scores.values()):
+        raise Failed("some held-out examples have failed")
+    if found.held_out.difference <= 0:
+        raise Failed("the optimized program scores no higher")
+    return 0
+
+
+async def _start_mesh(processes: Processes, server_module: str) -> tuple[str, list[Process]]:
+    """Return the address of the node that offers the model, and the nodes that run the program."""
+
+    async def start(name: str, *flags: str) -> Process:
+        node = processes.start(name, ["start", "--port", "0", "--name", name, "--workers", "1", *flags])
+        await node.wait_ready(120.0)
+        return node
+
+    base = (await processes.start("server", [], module=server_module).wait_ready(180.0))["base"]
+    host = await start("model-host", "--model", f"{task.MODEL}={base}")
+    nodes = await asyncio.gather(*(start(name, "--app", APP, "--seed", host.ready["gossip"]) for name in NODES))
+    await wait_for_voters(host, 3)
+    return host.ready["gossip"], nodes
+
+
+async def _optimize_and_kill(
+    laptop: meshnode.Node, nodes: list[Process], data: task.Split, report: Report
+) -> OptimizationResult:
+    # One candidate at a time, so that the server can reuse its prompt.
+    run = await laptop.detached.optimize(
+        task.PROGRAM,
+        data.dev,
+        train=data.train,
+        test=data.test,
+        metric="exact",
+        demos=task.DEMOS,
+        max_trials=task.TRIALS,
+        parallel=1,
+    )
+    report.submitted(run.id, (await run.progress()).copies)
+    killed, done, advanced_at = None, 0, time.monotonic()
+    while (status := await run.progress()).status in ("queued", "running"):
+        if status.done > done:
+            done, advanced_at = status.done, time.monotonic()
+            report.trial_done(done, status.total, status.score, status.owner)
+            if killed is None:
+                killed = next(node for node in nodes if node.name == status.owner)
+                killed.kill()
+                report.search_killed(killed.name, killed.popen.pid)
+        elif time.monotonic() - advanced_at > STALL_S:
+            raise Failed(f"no progress for {STALL_S:g} s: {status.reason}")
+        await asyncio.sleep(0.25)
+    found = await run.wait()
+    assert isinstance(found, OptimizationResult)
+    if killed is None or status.owner == killed.name:
+        raise Failed("the search ended before its coordinator was killed")
+    return found
+
+
+if __name__ == "__main__":
+    sys.exit(main())
