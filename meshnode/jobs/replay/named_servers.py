@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.models.endpoints.billable import mark_reached, mark_usage
+from meshnode.models.endpoints.ollama_server import is_cloud_name
 from meshnode.models.endpoints.self_hosted import is_private
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.http_client.client_settings import ClientSettings
@@ -119,7 +120,7 @@ class _NamedEndpoint:
         self._post = post
         self._streams = StreamsWithUsage()
         self._base = first.origin_url + urlsplit(first.url).path
-        self._is_private = is_private(first.url)
+        self._is_private = is_private(first.url) and not is_cloud_name(first.model)
         settings, is_azure = self._listed(first.model, first.family), _AZURE.search(first.url) is not None
         host = urlsplit(first.origin_url).netloc
         if settings is None and first.price is not None:

@@ -22,6 +22,7 @@ from meshnode.errors import InvalidInput, Unreachable
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.startup._meshnode_apis import ModelRequest, recognize
 from meshnode.jobs.startup._meshnode_redirect import is_loopback
+from meshnode.models.endpoints.ollama_server import other_spelling
 from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.json_bodies import fields_of, with_fields
 from meshnode.models.request_types import PATHS, Call, with_changes
@@ -101,7 +102,7 @@ class Redirects:
 
     def self_hosted_name(self, model: str) -> str | None:
         """Return the mesh's name for a self-hosted model. As in Ollama, a name without a tag means `:latest`."""
-        names = (model, model.removesuffix(":latest"), f"{model}:latest")
+        names = (model, other_spelling(model))
         offered = self._self_hosted if model in self._self_hosted else self.self_hosted()
         return next((name for name in names if name in offered), None)
 
@@ -130,7 +131,7 @@ class Redirects:
         if target.is_vacant:
             return self.self_hosted_name(model)
         port = urlsplit(target.url).port
-        for name in (model, model.removesuffix(":latest"), f"{model}:latest"):
+        for name in (model, other_spelling(model)):
             if (own := self._models.own.get(name)) is not None and own.offer().is_self_hosted:
                 servers = [one for one in own.settings.servers() if one.model in (None, model, name)]
                 bases = [urlsplit(one.base or "") for one in servers]

@@ -75,6 +75,7 @@ class Sender:
         self._interruption = interruption
         self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
         self.offered = {offer.model for _, offer in models.offers() if offer.answered or not offer.failed}
+        self.offered |= {name.removesuffix(":latest") for name in self.offered}
         self._known_models = set(self.offered)
         self._working_models = {offer.model for _, offer in models.offers() if offer.answered}
 
