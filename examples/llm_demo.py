@@ -1,7 +1,7 @@
 """`make demo-llm`: three nodes make a real language model better at a task, and one of them is killed on the way.
 
 1. Serve SmolLM2 with Ollama (ollama.py) if that is installed, and otherwise with llama.cpp (llama.py).
-2. Start a node that offers the model, and three nodes with the program in intents/app.py.
+2. Start three nodes that offer the model and run the program in intents/app.py.
 3. Submit a search for demos as a detached run, and kill the node that coordinates it after the first trial.
 4. Print the held-out scores of the base, of random demos and of the result. Exit with code 1 unless the result beats
    the base.
@@ -44,8 +44,9 @@ async def _run(directory: Path, report: Report) -> int:
     )
     with Processes(directory) as processes:
         began = time.monotonic()
-        seed, nodes = await _start_mesh(processes, server.__name__)
-        report.mesh(len(nodes) + 1, time.monotonic() - began, seed)
+        nodes = await _start_mesh(processes, server.__name__)
+        seed = nodes[0].ready["gossip"]
+        report.mesh(len(nodes), time.monotonic() - began, seed)
         config = meshnode.Config(name="laptop", port=0, role="client", http=False, seeds=(seed,), app=APP, workers=0)
         async with meshnode.Node(config, app=task.app) as laptop:
             found = await _optimize_and_kill(laptop, nodes, task.Split(train, dev, test), report)
@@ -66,19 +67,19 @@ async def _run(directory: Path, report: Report) -> int:
     return 0
 
 
-async def _start_mesh(processes: Processes, server_module: str) -> tuple[str, list[Process]]:
-    """Return the address of the node that offers the model, and the nodes that run the program."""
+async def _start_mesh(processes: Processes, server_module: str) -> list[Process]:
+    base = (await processes.start("server", [], module=server_module).wait_ready(180.0))["base"]
+    common = ["start", "--port", "0", "--workers", "1", "--app", APP, "--model", f"{task.MODEL}={base}"]
 
     async def start(name: str, *flags: str) -> Process:
-        node = processes.start(name, ["start", "--port", "0", "--name", name, "--workers", "1", *flags])
+        node = processes.start(name, [*common, "--name", name, *flags])
         await node.wait_ready(120.0)
         return node
 
-    base = (await processes.start("server", [], module=server_module).wait_ready(180.0))["base"]
-    host = await start("model-host", "--model", f"{task.MODEL}={base}")
-    nodes = await asyncio.gather(*(start(name, "--app", APP, "--seed", host.ready["gossip"]) for name in NODES))
-    await wait_for_voters(host, 3)
-    return host.ready["gossip"], nodes
+    first = await start(NODES[0])
+    others = await asyncio.gather(*(start(name, "--seed", first.ready["gossip"]) for name in NODES[1:]))
+    await wait_for_voters(first, len(NODES))
+    return [first, *others]
 
 
 async def _optimize_and_kill(
@@ -91,7 +92,7 @@ async def _optimize_and_kill(
         train=data.train,
         test=data.test,
         metric="exact",
-        demos=task.DEMOS,
+        max_demos=task.DEMOS,
         max_trials=task.TRIALS,
         parallel=1,
     )

@@ -222,7 +222,7 @@ class Report:
         """Print the heading of the demo with a real model."""
         self._console.print("\n[bold]meshnode[/bold]: a real model gets better; the coordinator is killed mid-search\n")
         self._line("task", f"name the intent of a request: {', '.join(labels)}")
-        self._line("data", f"model-labelled requests: {train} for demos, {dev} to score on, {test} held out")
+        self._line("data", f"model-labeled requests: {train} for demos, {dev} to score on, {test} held out")
         self._line("model", f"SmolLM2 with 135 million parameters, on {server}, with one thread")
 
     def trial_done(self, done: int, total: int, best: float | None, owner: str) -> None:

@@ -4,7 +4,7 @@
 
 The task is that of `make demo-llm`, and each seed splits its examples differently. FILE is data/data_small.json of
 https://github.com/clinc/oos-eval, and replaces them: each seed draws six of its 150 intents. Needs `make llm`. A seed
-takes about 90 CPU-seconds. The scores do not depend on the machine's load.
+takes about two CPU-minutes. The scores do not depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def measure(base: str, examples: list[dict[str, str]], seed: int) -> list[
             train=train,
             test=test,
             metric="exact",
-            demos=task.DEMOS,
+            max_demos=task.DEMOS,
             max_trials=task.TRIALS,
             parallel=1,
             seed=seed,
@@ -65,12 +65,13 @@ async def measure(base: str, examples: list[dict[str, str]], seed: int) -> list[
     low, high = found.held_out.difference_interval
     figures = ", ".join(f"{method} {score:.1f}" for method, score in zip(METHODS, scores, strict=True))
     print(f"seed {seed}: {figures}; gain {low:+.1f} to {high:+.1f}; trial {found.best} won; {os.environ['INTENTS']}")
+    print("  on the scoring set:", *(f"{one.score:.1f}{' (dropped)' * one.dropped}" for one in found.trials))
     return scores
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--seeds", type=int, default=3, help="seeds 1 to N; the demo uses 0 [3]")
+    parser.add_argument("--seeds", type=int, default=3, help="how many seeds; the first is the demo's [3]")
     parser.add_argument("--clinc", type=Path, metavar="FILE", help="use CLINC150 instead of the demo's examples")
     options = parser.parse_args()
     if reason := ollama.missing():
@@ -80,7 +81,7 @@ def main() -> None:
         os.environ["MESHNODE_RUNS"] = f"sqlite:///{home}/runs.db"
         rows = [
             asyncio.run(measure(base, clinc_examples(options.clinc, seed) if options.clinc else task.load(), seed))
-            for seed in range(1, options.seeds + 1)
+            for seed in range(options.seeds)
         ]
     means = map(fmean, zip(*rows, strict=True))
     print("mean: " + ", ".join(f"{method} {mean:.1f}" for method, mean in zip(METHODS, means, strict=True)))

@@ -1,7 +1,7 @@
 """Names the intent of a request with the mesh's model "small".
 
 The output is constrained to the labels, so a program without demos cannot lose on format. The 120 requests in
-requests.csv were written and labelled by a language model. INTENTS replaces the labels, for other data.
+requests.csv were written and labeled by a language model. INTENTS replaces the labels, for other data.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import meshnode
 MODEL = "small"
 PROGRAM = "intent"
 DEMOS = 12
-TRIALS = 4
+TRIALS = 6
 
 app = meshnode.App()
 
