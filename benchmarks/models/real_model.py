@@ -1,10 +1,10 @@
 """Held-out scores of SmolLM2 on Ollama: without demos, with random ones, with the first candidate, and after a search.
 
-    python -m benchmarks.models.real_model [--seeds N] [--clinc FILE]
+    python -m benchmarks.models.real_model [--seeds N] [--trials N] [--held-out N] [--clinc FILE]
 
 The task is that of `make demo-llm`, and each seed splits its examples differently. FILE is data/data_small.json of
 https://github.com/clinc/oos-eval, and replaces them: each seed draws six of its 150 intents. Needs `make llm`. A seed
-takes about two CPU-minutes. The scores do not depend on the machine's load.
+takes about three CPU-minutes. The scores do not depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ def clinc_examples(file: Path, seed: int) -> list[dict[str, str]]:
     return [example for example in examples if example["answer"] in intents]
 
 
-async def measure(base: str, examples: list[dict[str, str]], seed: int) -> list[float]:
+async def measure(base: str, examples: list[dict[str, str]], seed: int, trials: int, held_out: int) -> list[float]:
     """Print and return the score of each of `METHODS`."""
     os.environ["INTENTS"] = ",".join(task.labels_of(examples))
     train, dev, test = task.split(examples, seed)
+    test = test[:held_out]
     config = meshnode.Config(
         port=0, http=False, workers=1, app="examples.intents.app:app", model_urls={task.MODEL: base}
     )
@@ -50,7 +51,7 @@ async def measure(base: str, examples: list[dict[str, str]], seed: int) -> list[
             test=test,
             metric="exact",
             max_demos=task.DEMOS,
-            max_trials=task.TRIALS,
+            max_trials=trials,
             parallel=1,
             seed=seed,
         )
@@ -72,6 +73,8 @@ async def measure(base: str, examples: list[dict[str, str]], seed: int) -> list[
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--seeds", type=int, default=3, help="how many seeds; the first is the demo's [3]")
+    parser.add_argument("--trials", type=int, default=task.TRIALS, help=f"of each search, at least 2 [{task.TRIALS}]")
+    parser.add_argument("--held-out", type=int, default=60, help="test examples, at most 60 [60]")
     parser.add_argument("--clinc", type=Path, metavar="FILE", help="use CLINC150 instead of the demo's examples")
     options = parser.parse_args()
     if reason := ollama.missing():
@@ -79,10 +82,10 @@ def main() -> None:
     configure_logs("error")
     with tempfile.TemporaryDirectory() as home, ollama.running(Path(home), llama.free_port()) as base:
         os.environ["MESHNODE_RUNS"] = f"sqlite:///{home}/runs.db"
-        rows = [
-            asyncio.run(measure(base, clinc_examples(options.clinc, seed) if options.clinc else task.load(), seed))
-            for seed in range(options.seeds)
-        ]
+        rows = []
+        for seed in range(options.seeds):
+            examples = clinc_examples(options.clinc, seed) if options.clinc else task.load()
+            rows.append(asyncio.run(measure(base, examples, seed, options.trials, options.held_out)))
     means = map(fmean, zip(*rows, strict=True))
     print("mean: " + ", ".join(f"{method} {mean:.1f}" for method, mean in zip(METHODS, means, strict=True)))
 
