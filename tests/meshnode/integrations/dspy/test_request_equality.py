@@ -82,6 +82,14 @@ PROGRAMS: dict[str, Callable[[], Any]] = {
 }
 
 
+class WithJsonMode(dspy.LM):
+    """A local server's model also gets `response_format`, which DSPy sends only if it is named openai/NAME."""
+
+    @property
+    def supported_params(self) -> set[str]:
+        return {*super().supported_params, "response_format"}
+
+
 def requests_of(vendor: Vendor, lm: Any, program: str, adapter: Any = None) -> list[Any]:
     vendor.take()
     with dspy.context(lm=lm, adapter=adapter), contextlib.suppress(dspy.AdapterParseError, ValueError):
@@ -92,7 +100,8 @@ def requests_of(vendor: Vendor, lm: Any, program: str, adapter: Any = None) -> l
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("adapter", [dspy.ChatAdapter, dspy.JSONAdapter, dspy.XMLAdapter])
 def test_requests_equal_plain_dspys(gateway: meshnode.BlockingMesh, vendor: Vendor, family: str, adapter: Any) -> None:
-    plain = dspy.LM(FAMILIES[family][1], api_base=vendor.base, api_key="made-up", cache=False)
+    kind = WithJsonMode if family == "local" else dspy.LM
+    plain = kind(FAMILIES[family][1], api_base=vendor.base, api_key="made-up", cache=False)
     meshed = gateway.lm(family, cache=False)
     for program in PROGRAMS if adapter is dspy.ChatAdapter else ("demos", "reasoning", "agent"):
         expected = requests_of(vendor, plain, program, adapter())
