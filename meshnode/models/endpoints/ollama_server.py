@@ -126,7 +126,7 @@ class OllamaServer:
 
     async def _cuts_text(self, request: dict[str, Any]) -> bool:
         """Try an embedding or text completion request on Ollama's own route, which can be told not to cut."""
-        probe = {name: request[name] for name in ("model", "input", "prompt", "suffix") if name in request}
+        probe = {name: value for name, value in request.items() if name in ("model", "input", "prompt", "suffix")}
         probe |= {"truncate": False, "stream": False, "options": {"num_predict": 1}}
         reply = await self._server.post(f"{self._api}/{'embed' if 'input' in probe else 'generate'}", encode(probe))
         return reply.status == 400 and b"context length" in (reply.body or b"")
