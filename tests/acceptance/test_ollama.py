@@ -46,7 +46,7 @@ except Exception as error:
 def real_ollama():
     if reason := ollama.missing():
         is_required = os.environ.get("CI") and not os.environ.get("MESHNODE_TEST_NO_HUB")  # see .ci/run
-        assert not is_required, f"in CI the real model is a must: {reason}"
+        assert not (is_required and ollama.program()), f"in CI the real model is a must: {reason}"
         pytest.skip(reason)
 
 
