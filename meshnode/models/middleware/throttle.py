@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from meshnode.core.backoff import backoff_delay
-from meshnode.errors import MeshTimeout, Overloaded
+from meshnode.errors import InvalidInput, MeshTimeout, Overloaded
 from meshnode.models.middleware.fair_queue import FairQueue, Flow, flow_of
+from meshnode.models.middleware.oversized import OversizedRequests
 from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.responses.error_messages import format_cooldown, format_retry_delay
 from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, summarize_error
@@ -31,10 +32,10 @@ class Throttle:
     An overload response lowers the limit, once per round of concurrent requests. Successes raise it quickly to near the
     last overload level and slowly beyond (like TCP: RFC 9438, sections 4.4 to 4.6). Requests pause for the server's
     retry delay, or at least for a cooldown that doubles with each consecutive overload. Nodes thus converge on their
-    shares of an unknown limit.
+    shares of an unknown limit. is_patient: requests may queue for longer than `WAIT_S`.
     """
 
-    def __init__(self, places: int, *, waiting: int = MAX_QUEUED) -> None:
+    def __init__(self, places: int, *, waiting: int = MAX_QUEUED, is_patient: bool = False) -> None:
         self.places = places
         self.running = 0
         self.successes = 0
@@ -42,6 +43,7 @@ class Throttle:
         self.paused_until = 0.0  # on the loop's clock
         self._queue: FairQueue[asyncio.Future[None]] = FairQueue()
         self._waiting_max = waiting
+        self._is_patient = is_patient
         self._round = 0
         self._overload_level = float(places)  # concurrency when the last overload began
         self._overloaded_at = -math.inf
@@ -104,7 +106,7 @@ class Throttle:
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.push(flow, slot, first=first)
         try:
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(None if self._is_patient else WAIT_S):
                 await slot
         except BaseException as error:
             self._queue.remove(flow, slot)
@@ -203,6 +205,7 @@ class Throttle:
 def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
     """Wrap a backend in a concurrency limit."""
     throttle = places if isinstance(places, Throttle) else Throttle(places)
+    oversized = OversizedRequests()
 
     async def request(call: Call) -> Answer:
         flow = flow_of(call)
@@ -223,9 +226,15 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
             raise
         if answer.status < 400:
             throttle.record_success()
+            oversized.record_success(call)
         elif verdict_of(answer) is Verdict.BUSY and may_retry_here(answer, Verdict.BUSY) and not call.has_fallback:
             wait_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000
-            throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
+            try:
+                if answer.status != 429 or call.tier == "flex" or not oversized.is_suspect(call, answer):
+                    throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
+            except InvalidInput:
+                throttle.leave(flow)
+                raise
         answer.when_read(lambda _, __: throttle.leave(flow))
         return answer
 
