@@ -225,7 +225,8 @@ def settings_of(
 
 def names_server(section: Mapping[str, Any]) -> bool:
     """Return whether a section is complete. One that is not adjusts a model that is discovered or given by a flag."""
-    return any(section.get(field) is not None for field in (*_LISTABLE, "any_of"))
+    is_cloud = section.get("api") == "litellm"  # which finds its server and credentials by itself
+    return is_cloud or any(section.get(field) is not None for field in (*_LISTABLE, "any_of"))
 
 
 def is_model_name(name: str) -> bool:
@@ -309,7 +310,7 @@ def checked(name: str, values: Any, *, needs_server: bool = True) -> ModelSettin
         raise ConfigError(f"models.{name}.base: required for Azure; use https://RESOURCE.openai.azure.com/openai/v1")
     elif settings.base is not None and not settings.base.strip():
         raise ConfigError(f"models.{name}.base: is empty; set a URL, or leave it out to use the vendor's default URL")
-    elif needs_server and settings.base is None and settings.key_file is None and settings.key_env is None:
+    elif needs_server and not names_server(values):
         raise ConfigError(f"models.{name}: set base = URL, or set key_file or key_env to use the vendor's default URL")
     if settings.parallel < 1:
         raise ConfigError(f"models.{name}.parallel: must be at least 1, got {settings.parallel}")

@@ -122,3 +122,9 @@ async def test_a_probe_loads_no_model(discovered):
         probes = [ModelRequest(Call(name, "chat", b'{"messages":[]}'), 0, True) for name in ("small:latest", LONG)]
         assert [(await node.mesh.request(node.mesh.me.node_id, one)).status for one in probes] == [200, 204]
         assert [one.json["model"] for one in stub.asked if "chat" in one.path] == ["small:latest"]
+
+
+@pytest.mark.parametrize("discover_models", [False, True])
+def test_a_litellm_section_needs_no_server(discover_models):
+    section = {"api": "litellm", "model": "bedrock/amazon.nova-lite-v1:0"}
+    assert list(settings_of(Config(models={"nova": section}, discover_models=discover_models))) == ["nova"]
