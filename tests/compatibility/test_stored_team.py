@@ -14,7 +14,7 @@ from tests.compatibility.app import app
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.team_store import TEXTS, TRIALS, config_for, request
 
-pytestmark = pytest.mark.parametrize("release", RELEASES[RELEASES.index("093d67c") :])
+pytestmark = [pytest.mark.parametrize("release", RELEASES[RELEASES.index("093d67c") :]), pytest.mark.sweep]
 
 #: The fields of a run's status that do not depend on the node that reports it.
 RECORDED = ("run", "kind", "program", "metric", "status", "created", "by", "total", "budget")

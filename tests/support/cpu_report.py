@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 STARTUP = "(startup and collection)"
-FILES_SHOWN = 15
+FILES_SHOWN = 30
 #: Reading /proc takes milliseconds, so the CPU time of a quick test counts toward a later test in the same file.
 SAMPLE_INTERVAL_S = 0.2
 

@@ -16,7 +16,11 @@ from meshnode.integrations.dspy_upstream import plain_name
 from meshnode.models.routing.upstream_identity import upstream_of
 from tests.meshnode.integrations.dspy.vendor import Vendor
 
-pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("dspy"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 #: Mesh model -> its API, and its name in plain DSPy.
 FAMILIES = {
