@@ -213,7 +213,7 @@ def _list_unfinished(workspace: str | None, paths: Collection[str]) -> None:
 
 def _open_for_writing() -> dict[str, int]:
     """Return the files that are open for writing, each with a process that has it open."""
-    found = {}
+    found: dict[str, int] = {}
     for process in psutil.Process().children(recursive=True):  # a child comes after the shell that redirected it
         with contextlib.suppress(psutil.Error):
             found |= {one.path: process.pid for one in process.open_files() if getattr(one, "mode", "r") != "r"}
