@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Iterator
@@ -29,6 +30,10 @@ def up(
 
     port: the first node's base port. Other nodes, and port 0, use free ports.
     """
+    from meshnode.cli.node.options import load
+
+    if data_dir is None and load(None).data_dir is not None:  # that one belongs to the host's own node
+        data_dir = _scratch_dir()
     arguments = [*(["--app", app] if app else []), *(["--workers", str(workers)] if workers is not None else [])]
     with _state() as nodes:
         alive = {node["name"]: node for node in nodes if _is_running(node)}
@@ -64,6 +69,7 @@ def down() -> tuple[list[str], list[str]]:
         for node in nodes:
             Path(node["ready_file"]).unlink(missing_ok=True)
         nodes.clear()
+        shutil.rmtree(_scratch_dir(), ignore_errors=True)
     return [node["name"] for node in running], forced
 
 
@@ -71,6 +77,12 @@ def status() -> list[dict[str, Any]]:
     """The nodes that `up` started."""
     with _state() as nodes:
         return [_node_summary(node) for node in nodes]
+
+
+def _scratch_dir() -> Path:
+    from meshnode.core.host.node_registry import runtime_dir
+
+    return runtime_dir() / "cluster-data"
 
 
 @contextlib.contextmanager

@@ -320,6 +320,17 @@ async def test_a_cluster_goes_up_once_and_down_completely(meshnode: CommandLine,
     assert (await meshnode.run("cluster", "down", "--json")).json == {"stopped": [], "forced": []}
 
 
+@pytest.mark.slow
+async def test_a_cluster_leaves_the_hosts_data_directory_alone(meshnode: CommandLine, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_DATA_DIR", str(tmp_path / "host"))
+    try:
+        up = await meshnode.run("cluster", "up", "-n", "2", "--json")
+        assert up.code == 0, up.err
+    finally:
+        await meshnode.run("cluster", "down")
+    assert [*tmp_path.glob("host"), *tmp_path.glob("run/cluster-data")] == []
+
+
 async def test_down_spares_a_process_that_only_has_the_same_id(meshnode: CommandLine, tmp_path: Path) -> None:
     record = {"name": "node-1", "pid": os.getpid(), "started": "1", "ready_file": "r", "log": "l", "ready": None}
     (tmp_path / "run").mkdir(mode=0o700)
