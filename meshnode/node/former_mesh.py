@@ -24,6 +24,7 @@ from consensus.machines.ledger import NONE
 from meshnode.cluster.membership.messages import JoinRequest
 from meshnode.cluster.membership.service import Membership
 from meshnode.core.addresses import is_loopback
+from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import JoinError
 from meshnode.node.reconnect import INVITE_INTERVAL_S
 
@@ -101,8 +102,8 @@ class FormerMesh:
             self._split_at, self._split = (
                 time.monotonic(),
                 f"{request.name} has the same key but another mesh, with its own variables and budgets; to join "
-                f"it, stop this node, run `meshnode raft forget` on its data directory, if any, and start it with "
-                f"--seed {request.inviter}",
+                f"it, stop this node, run `meshnode raft forget` on its data directory, if any, and "
+                f"{start_with(f'--seed {request.inviter}')}",
             )
             if is_new:
                 log.warning(self._split)

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.doctor.findings import DoctorCheck
 from meshnode.core.config.vendors import WILDCARDS
-from meshnode.core.host.setup_advice import correct_unknown_key
-from meshnode.core.text.section_names import model_section
+from meshnode.core.host.setup_advice import correct_unknown_key, model_settings
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -86,7 +85,7 @@ def _to_check(one: dict[str, Any]) -> DoctorCheck:
     title = f"model {one['model']} at {one['node']}"
     if not one["error"]:
         return DoctorCheck(title, True, one.get("skipped") or f"answers in {one['took_s']:.2f} s")
-    section = f"{model_section(one['model'])} on {one['node']}"
+    section = model_settings(one["model"], one["node"])
     advice = {
         0: f"start its model server, or correct `base` in {section}",
         401: f"its key is wrong: {correct_unknown_key(one['node'], section)}",

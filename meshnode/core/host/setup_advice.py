@@ -86,6 +86,12 @@ def correct_unknown_key(node: str, section: str) -> str:
     return f"export the right one on {node}, or correct its key file, then run `meshnode up` there"
 
 
+def model_settings(model: str, node: str) -> str:
+    """Return where a node's model is configured."""
+    section = f"{model_section(model)} on {node}"
+    return f"{section}, if a file has it, or else in its flag or variable with `meshnode up`" if uses_up() else section
+
+
 def correct_model() -> str:
     """Return what to check if a server lacks a model that no settings file describes."""
     return "check the model's name, or correct the server's base URL"

@@ -22,9 +22,10 @@ from tests.support.commands import ROOT
 #: Modules whose messages concern only `meshnode start`, since `up` always has a key, a data directory and its bind.
 ONLY_FOR_START = {"startup_hints", "serve", "join", "udp_transport", "processes", "backup", "setup_advice"}
 #: These are steps in the repair of a data directory, whose node is stopped.
-REPAIRS = {"former_mesh", "history", "disaster_recovery"}
+REPAIRS = {"history", "disaster_recovery"}
 SAMPLES = {
     "flags": "--tag gpu=yes",
+    "request.inviter": "example.com:7700",
     "each": "gpu=yes",
     "vendor": "openai",
     "port + 10": "7710",
@@ -55,6 +56,7 @@ def all_advice() -> list[str]:
         *(advice.restart(), advice.stop_holder(), advice.add_node(), advice.offer_models(), advice.set_price("m")),
         *(advice.correct_key("KEY", None), advice.correct_key(None, "key.txt"), advice.free_base_port(7700)),
         advice.correct_unknown_key("alpha", "[models.m]"),
+        advice.model_settings("m", "alpha"),
         *map(advice.start_with, advised_flags()),
     ]
 
