@@ -328,7 +328,7 @@ async def test_a_cluster_leaves_the_hosts_data_directory_alone(meshnode: Command
         assert up.code == 0, up.err
     finally:
         await meshnode.run("cluster", "down")
-    assert [*tmp_path.glob("host"), *tmp_path.glob("run/cluster-data")] == []
+    assert not any((tmp_path / name).exists() for name in ("host", "run/cluster-data"))
 
 
 async def test_down_spares_a_process_that_only_has_the_same_id(meshnode: CommandLine, tmp_path: Path) -> None:
