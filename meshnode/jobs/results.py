@@ -25,6 +25,7 @@ IDLE_FACTOR = 9  # storing takes at most a tenth of the time
 MAX_PAUSE_S = 60.0
 BYTES_PER_S = 50 << 20  # an estimate, since a write's own time includes any wait for a leader
 OPEN_S = 300.0  # a file that stays open for longer is not in the middle of one save
+TICK_S = 0.02  # a file's times lag behind the clock by up to this much
 BUFFER_BYTES = 8192  # a program writes this much with one system call
 LARGE_BYTES = 8 << 20
 MAX_NAMED = 20
@@ -114,8 +115,11 @@ class AttemptResults:
         if (seen := await asyncio.to_thread(self._scanner.snapshot, path, before)) is None:
             return False
         is_partial = await self._is_partial(path, seen)
-        if is_partial and before is not None and not (before.is_partial or seen.extends or seen.is_database):
-            return False
+        if is_partial and before is not None and not before.is_partial:
+            if seen.digest == before.digest:  # the next save began after this reading, and must not replace it
+                is_partial = False
+            elif not (seen.extends or seen.is_database):
+                return False
         if (same := known.get(seen.digest)) is None:
             content = read_in_thread(self._scanner.content(path, seen)) if seen.data is None else _once(seen.data)
             try:
@@ -134,7 +138,7 @@ class AttemptResults:
             return True  # a save begins by emptying the file
         if not self._is_running:
             return path in self._open
-        if self._open_at < max(seen.stamp.changed_ns / 1e9, time.time() - STORE_S / 2):
+        if self._open_at < max(seen.stamp.changed_ns / 1e9 + TICK_S, time.time() - STORE_S / 2):
             self._open_at = time.time()
             self._open = await asyncio.to_thread(_being_written, self._scanner.root)
             self._open_since = {one: self._open_since.get(one, self._open_at) for one in self._open}

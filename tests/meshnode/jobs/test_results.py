@@ -5,6 +5,7 @@
 import asyncio
 import hashlib
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from meshnode.shipping.project import Project
 from meshnode.storage.copies import Delta, Part
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import log_of, started
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -107,6 +108,32 @@ time.sleep(60)
     assert await contents(job.stored) == expected
     [left] = (await job.stored.result()).unstored
     assert (left.paths, Path(left.folder, left.paths[0]).read_text()) == (["project/checkpoint"], "ha")
+    unstored.UnstoredFolders(lab.folder / "host/jobs", 0).expire(lambda _: True)
+
+
+async def test_a_save_that_begins_during_a_scan_does_not_replace_a_checkpoint(lab, monkeypatch):
+    script = """
+write("checkpoint", "complete"), write("ready", "1")
+wait()
+file = open("checkpoint", "w")
+file.write("ha"), file.flush(), write("marker", "1")
+time.sleep(60)
+"""
+    being_written, may_save = results._being_written, threading.Event()
+
+    def after_the_save_has_begun(root):
+        if may_save.is_set():
+            lab.gate.touch()
+            wait_until((root / "project/marker").exists, "the save")
+        return being_written(root)
+
+    monkeypatch.setattr(changes, "RECENT_S", 600)  # so that each scan reads the file again
+    monkeypatch.setattr(results, "_being_written", after_the_save_has_begun)
+    job = await lab.submit(await lab.start("host"), PREAMBLE + script)
+    await stored(job, "ready")
+    may_save.set()
+    assert (await stored(job, "marker"))["checkpoint"] == "complete"
+    await job.cancel()
     unstored.UnstoredFolders(lab.folder / "host/jobs", 0).expire(lambda _: True)
 
 
