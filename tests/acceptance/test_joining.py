@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -140,7 +141,7 @@ def test_a_user_gets_through_an_upgrade_a_wrong_key_and_a_reboot(machines: list[
             )
             server.environment.pop("MESHNODE_RUNS", None)
             assert "run `meshnode restart`" in server("members")
-            assert "MESHNODE_RUNS, OPENAI_API_KEY, OPENAI_BASE_URL" in server("restart")
+            assert re.search(r"saved .*MESHNODE_RUNS, .*OPENAI_API_KEY, OPENAI_BASE_URL", server("restart"))
             assert "warning" not in server("members")
 
             server("submit --folder project ask.py")
