@@ -12,6 +12,8 @@ from meshnode.errors import InvalidInput
 from meshnode.storage import open_runs
 from tests.e2e.conftest import Cluster, get
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
@@ -41,7 +43,6 @@ def test_run_writes_a_table_that_another_node_exports_again(hosts, tmp_path):
     assert exported.read_bytes() == out.read_bytes()
 
 
-@pytest.mark.slow
 def test_runs_on_different_nodes_are_listed_shown_and_compared(hosts, tmp_path):
     data = tmp_path / "dev.jsonl"
     data.write_text('{"text": "bad", "answer": "dab"}\n{"text": "ab", "answer": "ba"}\n')
@@ -61,7 +62,6 @@ def test_runs_on_different_nodes_are_listed_shown_and_compared(hosts, tmp_path):
 
 
 @pytest.mark.parametrize(("run_id", "settings"), [("elsewhere", {"mesh": "another"}), ("unmarked", {})])
-@pytest.mark.sweep
 def test_run_made_outside_the_mesh_stays_on_its_host(hosts, run_id, settings):
     a, b = hosts.nodes
     store = open_runs(f"sqlite:///{hosts.folder}/a.db")

@@ -16,6 +16,8 @@ from tests.meshnode.jobs.test_jobs import lab, log_of, started  # noqa: F401 - f
 from tests.meshnode.models.stub import Stub, silence
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 #: Each prompt depends on the previous response and on an unseeded random number.
 CHAIN = """
 import json, os, random, urllib.request
@@ -82,7 +84,6 @@ async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_
     assert len(set(json.loads(output))) == 20
 
 
-@pytest.mark.slow
 async def test_a_reuse_shares_the_rows_in_each_store_and_outlives_the_earlier_job(lab):  # noqa: F811
     def stored(name):
         with closing(sqlite3.connect(lab.folder / f"{name}.db")) as connection:
@@ -107,7 +108,6 @@ def lab_runs(lab, name):  # noqa: F811
         return {run_id for (run_id,) in connection.execute("SELECT run_id FROM meshnode_runs")}
 
 
-@pytest.mark.slow
 async def test_a_host_reports_a_budget_error_to_the_running_job(lab):  # noqa: F811
     async with Stub(sample) as server:
         node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})

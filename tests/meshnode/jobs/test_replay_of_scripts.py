@@ -7,6 +7,8 @@ import pytest
 from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
 from tests.meshnode.models.stub import Stub, completion
 
+pytestmark = pytest.mark.slow
+
 ASK = """
 import json, os, urllib.request
 

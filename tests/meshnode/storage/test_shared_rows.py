@@ -13,6 +13,8 @@ from meshnode.storage.copies import Delta
 from meshnode.storage.runs import MAX_INDEX, REUSED_ROWS, Finished, load_page, new_run
 from meshnode.storage.sql_copies import SqlCopies
 
+pytestmark = pytest.mark.slow
+
 
 def pages(store: SqlCopies, run_id: str) -> list[Finished]:
     rows = []

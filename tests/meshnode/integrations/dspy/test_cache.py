@@ -28,7 +28,11 @@ from tests.meshnode.integrations.dspy.model import Model
 from tests.support.internals import node_behind, run_on
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("dspy"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 
 @pytest.fixture
@@ -163,7 +167,6 @@ def a_loop() -> Iterator[None]:
 
 @pytest.mark.usefixtures("a_loop")
 @pytest.mark.parametrize(("engine", "number"), [("auto", 2), ("litellm", 1)])
-@pytest.mark.slow
 def test_responses_of_both_dspy_engines_round_trip(model: Model, in_memory: None, engine: str, number: int) -> None:
     program = dspy.Predict("question -> answer", n=number)
     backend = Dictionary()
