@@ -226,7 +226,7 @@ def settings_of(
 def names_server(section: Mapping[str, Any]) -> bool:
     """Return whether a section is complete. One that is not adjusts a model that is discovered or given by a flag."""
     is_cloud = section.get("api") == "litellm"  # which finds its server and credentials by itself
-    return is_cloud or any(section.get(field) is not None for field in (*_LISTABLE, "any_of"))
+    return is_cloud or bool(section.get("any_of")) or any(section.get(field) is not None for field in _LISTABLE)
 
 
 def is_model_name(name: str) -> bool:
