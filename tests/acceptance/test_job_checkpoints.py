@@ -10,6 +10,7 @@ from tests.acceptance.test_jobs import Laptop
 from tests.acceptance.test_jobs import vendor as vendor
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get, processes_with
+from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
@@ -57,7 +58,8 @@ def test_no_stored_checkpoint_is_lost_and_the_spend_matches_the_bill(cluster, ve
         target = checkpoints() + more
         wait_until(lambda: checkpoints() >= target, f"{target} checkpoints", within_s=90)
 
-    start("server", "--provider", "openai")
+    port = str(free_base())  # an ephemeral one could be taken while the server is down
+    start("server", "--provider", "openai", "--port", port)
     for name in "ab":
         start(name, "--accept-apps", str(tmp_path / name), "--voter", "never")
     cluster.wait_for_states(nodes["server"], alive=3)
@@ -78,7 +80,7 @@ def test_no_stored_checkpoint_is_lost_and_the_spend_matches_the_bill(cluster, ve
     script = set(processes_with("_MESHNODE_JOB", run))
     nodes["server"].terminate()
     wait_until(lambda: "server" in get(nodes[survivor].http, f"/detached-runs/{run}")["reason"], "the wait's cause")
-    start("server", "--provider", "openai", "--port", nodes["server"].seed.rpartition(":")[2])
+    start("server", "--provider", "openai", "--port", port)
     wait_until(lambda: survivor in [one["name"] for one in cluster.members(nodes["server"])], "the server to rejoin")
     wait_for_checkpoints(40)
     assert set(processes_with("_MESHNODE_JOB", run)) == script != set()
