@@ -11,8 +11,9 @@ from tests.meshnode.models.stub import chat_handler, completion, silence, whole
 
 pytestmark = pytest.mark.slow
 GPT = "gpt-6.1-sol"
+# DSPy 3.4 imports the OpenAI SDK lazily, which breaks its own later import of LiteLLM.
 SLOW_EXAMPLE = """
-import dspy
+import openai, dspy
 lm = dspy.LM("openai/gpt-6.1-sol", model_type="chat", cache=False, timeout=77)
 print(len(dspy.utils.parallelizer.ParallelExecutor(2, timeout=0.01, disable_progress_bar=True).execute(lm, ["hi"])))
 """
