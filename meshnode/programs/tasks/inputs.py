@@ -18,6 +18,13 @@ class CaseTolerantDict(dict[str, Any]):
             raise KeyError(name)
         return self[column]
 
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return what `[name]` would, or else the default."""
+        try:
+            return self[name]
+        except KeyError:
+            return default
+
 
 def case_tolerant(inputs: Mapping[str, Any]) -> Mapping[str, Any]:
     """Wrap inputs that have a capital letter in a name. Others stay a plain dict, which is serialized faster."""

@@ -31,3 +31,8 @@ def test_an_exact_name_wins_and_an_ambiguous_one_is_missing() -> None:
 def test_an_optimization_reports_them_before_it_starts() -> None:
     with pytest.raises(InvalidInput, match="--map question=Question"):
         find_inputs([ROW], ["question"], {})
+
+
+def test_get_finds_a_column_in_another_case():
+    inputs = case_tolerant({"Question": "Why?"})
+    assert (inputs.get("question"), inputs.get("answer", "none")) == ("Why?", "none")
