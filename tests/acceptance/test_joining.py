@@ -120,6 +120,15 @@ open("response.json", "wb").write(web.urlopen(request).read())
 """
 
 
+def test_up_applies_a_vendors_budget_and_warns_of_a_mistyped_one(machines: list[Machine]) -> None:
+    server = machines[0]
+    server.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": f"http://127.0.0.1:{free_base()}/v1"}
+    (server.home / "models.toml").write_text("[models.gpt-4o]\nbudget_usd = 1e-6\n[models.gtp-5]\nbudget_usd = 1\n")
+    output = server(f"up --provider openai --models models.toml {server.flags}")
+    assert re.findall(r"warning: (\S+) has no effect", output) == ["[models.gtp-5]"]
+    assert "budget" in server("ask gpt-4o Hi", code=1)
+
+
 def test_a_user_gets_through_an_upgrade_a_wrong_key_and_a_reboot(machines: list[Machine]) -> None:
     """Each step runs the command that the previous one has printed, in a shell without the node's variables."""
     server, vendor, _ = machines

@@ -105,6 +105,8 @@ def start_node(saved: SavedMesh, config: Config, service: Service | None) -> Loc
             service.uninstall()  # or it would be restarted for ever
         error = node_log.fatal_error(saved.log_file, offset)
         raise MeshError(f"the node did not start: {error or 'see `meshnode logs`'}")
+    for warning in node_log.section_warnings(saved.log_file, offset):
+        print_status(f"warning: {warning}")
     return node
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import time
@@ -32,10 +33,23 @@ def prepare(path: Path) -> int:
 
 def fatal_error(path: Path, offset: int) -> str | None:
     """Return the error with which the node exited, if it has logged one after `offset`."""
+    last = _lines_after(path, offset)[-1]
+    return last.removeprefix(_ERROR) if last.startswith(_ERROR) else None
+
+
+def section_warnings(path: Path, offset: int) -> Iterator[str]:
+    """Yield the warnings about sections of its settings that the node has logged after `offset`."""
+    for line in _lines_after(path, offset):
+        with contextlib.suppress(ValueError, RecursionError):
+            match json.loads(line):
+                case {"level": "warning", "section": _, "event": str(warning)}:
+                    yield warning
+
+
+def _lines_after(path: Path, offset: int) -> list[str]:
     with path.open("rb") as file:
         file.seek(offset)
-        last = file.read().decode(errors="replace").removesuffix("\n").rpartition("\n")[2]
-    return last.removeprefix(_ERROR) if last.startswith(_ERROR) else None
+        return file.read().decode(errors="replace").removesuffix("\n").split("\n")
 
 
 def print_node_log(*, follow: bool) -> None:

@@ -22,10 +22,12 @@ from msgspec.structs import replace
 from consensus.machines.ledger import Rules
 from meshnode.core.config.limits import check_tokens, read_limits
 from meshnode.core.config.validation import parse_section
-from meshnode.core.config.vendors import WILDCARDS, provider_section
+from meshnode.core.config.vendors import WILDCARDS, provider_section, vendor_of
 from meshnode.core.text.section_names import model_section
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
+
+Sections = Mapping[str, Mapping[str, Any]]
 
 DEFAULT_PARALLEL = 64
 MAX_NAME_CHARS = 114  # the ledger's names have up to 128, and `server_account` adds 14
@@ -202,11 +204,11 @@ class ModelConfigSource(Protocol):
 
 
 def settings_of(
-    config: ModelConfigSource, complete: Callable[[Mapping[str, Any]], dict[str, Any]] | None = None
+    config: ModelConfigSource, complete: Callable[[Sections, Sections], dict[str, Any]] | None = None
 ) -> dict[str, ModelSettings]:
     """Return a node's endpoints by model name. Flags override the `--models` file, which overrides the configuration.
 
-    complete: adds the discovered models to the sections. Reads the file on every call. Raises ConfigError.
+    complete: see `Discovery.complete`. Reads the file on every call. Raises ConfigError.
     """
     given = dict(config.models)
     if config.models_file is not None:
@@ -216,15 +218,28 @@ def settings_of(
     for vendor in config.providers:
         if f"{vendor}/*" not in given:
             given[f"{vendor}/*"] = provider_section(vendor, os.environ)
-    if config.discover_models:
-        vendors = {name: given.pop(name) for name in given.keys() & WILDCARDS.keys()}
-        configured = {name: values for name, values in given.items() if names_server(values)}
-        given = (configured if complete is None else complete(given)) | vendors
-    return {name: checked(name, values) for name, values in given.items()}
+    vendors = {name: given.pop(name) for name in given.keys() & WILDCARDS.keys()}
+    at_vendors = {name: found for name in given if (found := _section_at_vendor(name, given[name], vendors))}
+    if not config.discover_models:
+        given |= at_vendors
+    elif complete is None:
+        given = {name: values for name, values in given.items() if names_server(values)} | at_vendors
+    else:
+        given = complete(given, at_vendors)
+    return {name: checked(name, values) for name, values in (given | vendors).items()}
+
+
+def _section_at_vendor(name: str, section: Mapping[str, Any], vendors: Sections) -> dict[str, Any] | None:
+    """Complete a section that names no server from the wildcard that serves its model, if there is one."""
+    vendor = vendor_of(model := section.get("model") or name)
+    if names_server(section) or vendor is None or vendor.wildcard not in vendors:
+        return None
+    upstream = {"model": model.partition("/")[2]} if vendor.compatible_base else {}
+    return {**vendor.completed(vendors[vendor.wildcard]), **section, **upstream}
 
 
 def names_server(section: Mapping[str, Any]) -> bool:
-    """Return whether a section is complete. One that is not adjusts a model that is discovered or given by a flag."""
+    """Return whether a section is complete. One that is not adjusts a model of a flag, a vendor or discovery."""
     is_cloud = section.get("api") == "litellm"  # which finds its server and credentials by itself
     return is_cloud or bool(section.get("any_of")) or any(section.get(field) is not None for field in _LISTABLE)
 
@@ -298,9 +313,7 @@ def checked(name: str, values: Any, *, needs_server: bool = True) -> ModelSettin
         if name in WILDCARDS and field in _ONE_MODEL_FIELDS:
             raise ConfigError(f"models.{name}.{field}: applies to one model; give that model a section of its own")
     if name in WILDCARDS:
-        vendor = WILDCARDS[name]
-        has_key = "key_file" in values or "key_env" in values
-        values = {**vendor.defaults, **({} if has_key else {"key_env": vendor.key_variables[0]}), **values}
+        values = WILDCARDS[name].completed(values)
     if any(isinstance(values.get(field), list | tuple) for field in _LISTABLE):
         return _checked_pool(name, values)
     settings = parse_section(f"models.{name}", values, ModelSettings)

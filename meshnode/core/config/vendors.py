@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from meshnode.errors import ConfigError
 
@@ -34,6 +34,11 @@ class Vendor(NamedTuple):
     def defaults(self) -> dict[str, str]:
         """The settings that its wildcard's section need not give."""
         return {"api": self.name} if self.compatible_base is None else {"api": "openai", "base": self.compatible_base}
+
+    def completed(self, section: Mapping[str, Any]) -> dict[str, Any]:
+        """Return its wildcard's section with the defaults, including the usual variable for the key."""
+        has_key = "key_file" in section or "key_env" in section
+        return {**self.defaults, **({} if has_key else {"key_env": self.key_variables[0]}), **section}
 
     def key_variable(self, variables: Mapping[str, str]) -> str | None:
         """Return the name of the variable that holds the vendor's key. A gateway's key is not one."""

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from meshnode.core.config.models import is_model_name, names_server
+from meshnode.core.config.models import Sections, is_model_name, names_server
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import MeshError
@@ -62,8 +62,11 @@ class Discovery:
             for name in sorted(before ^ {model.id for model in self._listed[port]}):
                 log.info(f"a local model {'is gone' if name in before else 'was found'}", model=name, port=port)
 
-    def complete(self, sections: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-        """Return the configured sections and the discovered models. A section without a server adjusts one of those."""
+    def complete(self, sections: Sections, fallbacks: Sections) -> dict[str, Mapping[str, Any]]:
+        """Return the configured sections and the discovered models.
+
+        A section without a server adjusts one of those models, or else is replaced by its fallback.
+        """
         servers: dict[str, dict[str, _Model]] = {}  # by upstream name and base URL
         for port, models in self._listed.items():
             for model in models:
@@ -76,8 +79,11 @@ class Discovery:
                 found[name] = section
             elif upstream in servers:
                 found[name if "model" in section else upstream] = _section(servers[upstream], section)
+            elif name in fallbacks:
+                found[name] = fallbacks[name]
             else:
-                self._skip(f"{model_section(name)} has no base, and no local server offers {wanted} at the moment")
+                problem = f"no local server or --provider offers {wanted} at the moment; check the name, or set base"
+                self._skip(f"{model_section(name)} has no effect: {problem}", section=name)
         for name in sorted(servers.keys() - found.keys()):
             if not is_model_name(name):
                 self._skip(f"the local model {name!r} is skipped for its name; offer it under another, with `model`")
@@ -87,10 +93,10 @@ class Discovery:
                 self._skip(f"Ollama's cloud model {name} spends your money; to offer it, add {model_section(name)}")
         return found
 
-    def _skip(self, message: str) -> None:
+    def _skip(self, message: str, **fields: str) -> None:
         if message not in self._skipped:
             self._skipped.add(message)
-            log.warning(message)
+            log.warning(message, **fields)
 
 
 def _section(servers: Mapping[str, _Model], given: Mapping[str, Any]) -> dict[str, Any]:

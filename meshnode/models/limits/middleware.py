@@ -47,11 +47,10 @@ def warn_without_price(name: str, settings: ModelSettings) -> None:
     price = price_of(name, settings)
     if price is None:
         if settings.budget_usd:
-            log.warning(f"{_unpriced(name)}; until then all calls are rejected")
+            log.warning(f"{_unpriced(name)}; until then all calls are rejected", section=name)
     elif price.listed is None and None in (settings.price_input, settings.price_output):
-        log.warning(
-            f"{model_section(name)} sets one of price_input and price_output, which is used for both; set the other"
-        )
+        problem = "sets one of price_input and price_output, which is used for both; set the other"
+        log.warning(f"{model_section(name)} {problem}", section=name)
 
 
 def _unpriced(name: str) -> str:

@@ -8,9 +8,10 @@ import pytest
 
 from meshnode import Config
 from meshnode.core.config.models import checked, settings_of
-from meshnode.errors import ConfigError, MeshError, UnknownMethod
+from meshnode.errors import BudgetUsedUp, ConfigError, MeshError, UnknownMethod
 from meshnode.evaluation.pinning import require_model
 from meshnode.models import service
+from meshnode.models.endpoints import discovery
 from meshnode.models.routing.advertisements import GetOffers
 from tests.meshnode.gateway.vendors import vendor_response
 from tests.meshnode.models.stub import Stub, completion, whole
@@ -60,6 +61,22 @@ async def test_a_model_of_the_mesh_is_not_sent_to_the_vendor(nodes: Nodes, vendo
         assert (await node.models.chat("small", "hi")).text == "local"
         assert not await node.models._is_available("smal")
         assert not await node.models._is_available("gpt-oss-20b")
+
+
+@pytest.mark.parametrize("discover_models", [False, True])
+@pytest.mark.parametrize("model", ["gpt-4o-mini", "claude-sonnet-4-5", "groq/llama"])
+async def test_a_section_without_a_server_limits_a_vendors_model(nodes, vendor, monkeypatch, model, discover_models):
+    monkeypatch.setattr(discovery, "DEFAULT_PORTS", {})
+    monkeypatch.setenv("GROQ_API_KEY", "made-up-GROQ-key")
+    monkeypatch.setenv("GROQ_API_BASE", vendor.base)
+    section = {"budget_usd": 1, "price_input": 0, "price_output": 1000, "max_output_tokens": 5000}
+    node = await nodes.start(
+        "a", providers=["openai", "anthropic", "groq"], models={model: section}, discover_models=discover_models
+    )
+    await node.models.chat(model, "hi", max_tokens=10)
+    with pytest.raises(BudgetUsedUp):
+        await node.models.chat(model, "hi", max_tokens=5000)
+    assert [one.json["model"] for one in vendor.asked] == [model.removeprefix("groq/")]
 
 
 async def test_a_misspelled_model_fails_and_is_withdrawn(nodes: Nodes, vendor: Stub, monkeypatch) -> None:
