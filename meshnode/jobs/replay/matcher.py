@@ -49,14 +49,14 @@ class Matcher:
         self._upstreams: dict[str, set[str]] = {}  # by model, as of its first replayed request
         self._recent: dict[bytes, int] = {}  # row indexes, until the client's cache surely has their responses
         self._has_kept_files = attempt.has_kept_files
-        self._samples: set[bytes] = set()  # the uncached requests that were replayed to a script with kept files
-        self._sampled: set[bytes] = set()  # those that were not, because they had several responses
+        self._replayed_samples: set[bytes] = set()  # uncached requests that were replayed to a script with kept files
+        self._drawn_anew: set[bytes] = set()  # those that were not, because they had several responses
         self._first_miss: tuple[RequestKey, str] | None = None  # and why a matching row was rejected
 
     async def find(self, key: RequestKey) -> Answer | None:
         """Return a recorded response, with this attempt's own values. Raises MeshError if a row cannot be read."""
         journal, report, rejection = self._journal, self._report, ""
-        report.may_repeat_samples |= key.exact in self._samples
+        report.may_repeat_samples |= key.exact in self._replayed_samples
         while (claimed := await self._claim(key)) is not None:
             index, is_counted = claimed
             row = await journal.read(index)
@@ -65,8 +65,10 @@ class Matcher:
             body: bytes | None = recording.response.body
             if is_masked:
                 body = recording.response.with_values(recording.values, key.values, key.call.body)
-            if not recording.is_usable or (is_counted and self._is_one_of_several_samples(key)):
+            if not recording.is_usable:
                 report.recorded -= is_counted
+            elif is_counted and self._is_one_of_several_samples(key):
+                pass  # it stays unused, so its replacement counts as possibly paid again
             elif index < journal.first_new_index and (
                 change := await self._change(key.call.model, recording.upstreams)
             ):
@@ -79,7 +81,7 @@ class Matcher:
                     report.masked += is_masked
                     self.new_in_a_row = 0
                     if self._has_kept_files and not key.is_cached:
-                        self._samples.add(key.exact)
+                        self._replayed_samples.add(key.exact)
                 return recording.answer(body)
             self._recent.pop(key.raw + key.caller, None)
         if self._first_miss is None and report.replayed < report.recorded:
@@ -89,8 +91,8 @@ class Matcher:
     def _is_one_of_several_samples(self, key: RequestKey) -> bool:
         """Return whether a script with kept files may have used a claimed row already, and wants a further sample."""
         if self._has_kept_files and not key.is_cached and any(map(self._journal.has, self._hashes(key))):
-            self._sampled.add(key.exact)
-        return key.exact in self._sampled
+            self._drawn_anew.add(key.exact)
+        return key.exact in self._drawn_anew
 
     def remember(self, key: RequestKey, index: int) -> None:
         """Give a row to the requests that race for the same entry of the client's cache."""

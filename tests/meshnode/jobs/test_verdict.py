@@ -159,8 +159,11 @@ open(done, "w").write("2")
 sys.exit(trial < 3)
 """
     async with Stub(chat_handler("a")) as stub:
-        job = await lab.submit(await lab.start("host", models={"small": {"base": stub.base}}), ASK + script)
+        host = await lab.start("host", models={"small": {"base": stub.base, "price_input": 1, "price_output": 1}})
+        job = await lab.submit(host, ASK + script)
         assert not (await job.wait()).warning
         await job.resume()
-        assert ("finished samples" in (await job.wait()).warning) == warns
+        result = await job.wait()
+        assert ("finished samples" in result.warning) == warns
+        assert bool(result.totals.paid_again_usd) != warns
         assert len(stub.asked) == paid
