@@ -1,4 +1,4 @@
-"""Compiles meshnode and the packages that its tests import, on all cores.
+"""Compiles meshnode, its tests and the packages that they import, on all cores.
 
 Otherwise the first tests would compile them, often in several processes at once and while their timeouts run. Importing
 them compiles about half as many files as `compileall` would. This is only an optimization, so failures are ignored.
@@ -16,6 +16,7 @@ COMMANDS = (
     ("-c", "import anthropic.resources"),
     ("-c", "import pandas, pyarrow.parquet, openpyxl, sqlalchemy, psycopg, redis, hypothesis.stateful, xdist"),
     ("-m", "compileall", "-q", "channels", "consensus", "meshnode"),
+    ("-m", "pytest", "--collect-only", "-p", "no:cacheprovider"),
 )
 
 

@@ -26,7 +26,7 @@ from tests.support.node_logs import NODE_LOGS
 from tests.support.redis_server import RedisServer, need_redis
 
 # Tests allocate many long-lived objects, so the default threshold wastes time on collections.
-gc.set_threshold(20_000)
+gc.set_threshold(50_000, 20)
 
 # No time limits: a busy machine can delay any example. Every run draws the same examples unless EXAMPLES is set.
 _untimed = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -94,6 +94,8 @@ LONG = (
     "tests/meshnode/workers/",
     "tests/simulation/",
 )
+#: Directories whose tests are short and never wait. They run last, so that no core is idle at the end.
+SHORT = ("tests/consensus/", "tests/meshnode/core/", "tests/meshnode/evaluation/datasets/", "tests/meshnode/storage/")
 
 
 def unit_of(nodeid: str) -> str:
@@ -142,9 +144,15 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
         os.close(descriptor)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, Any, Any]:
     """Exclude the collected tests and their libraries from garbage collection. Later objects stay tracked."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
@@ -164,7 +172,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     def sort_key(item: pytest.Item) -> tuple[int, int]:
         long = next((at for at, where in enumerate(LONG) if item.nodeid.startswith(where)), len(LONG))
-        return long, -sizes[unit_of(item.nodeid)] if long == len(LONG) else 0
+        return long + item.nodeid.startswith(SHORT), -sizes[unit_of(item.nodeid)] if long == len(LONG) else 0
 
     items.sort(key=sort_key)
 
@@ -179,32 +187,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _seeded(request: pytest.FixtureRequest) -> None:
-    """Give each test the same random numbers in every run, whichever tests ran before it."""
+def _isolated(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Make a test independent of earlier ones, and fail it if one of its nodes logged an internal error.
+
+    This is one fixture because each further one costs seconds over the whole suite.
+    """
     random.seed(request.node.nodeid)
     chance.seed(f"mesh {request.node.nodeid}")
-
-
-@pytest.fixture(autouse=True)
-def _without_exported_ca_file() -> None:
-    """Parsing `--tls-ca` exports this variable, and nodes of earlier releases refuse to start with it."""
-    os.environ.pop("MESHNODE_TLS_CA_FILE", None)
-
-
-@pytest.fixture(autouse=True)
-def no_internal_errors(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Fail if a node process, or an in-process node of an end-to-end test, logged an internal error."""
+    os.environ.pop("MESHNODE_TLS_CA_FILE", None)  # `--tls-ca` exports it, and nodes of earlier releases reject it
+    import_path = list(sys.path)  # loading an app adds its directory
+    caplog = request.getfixturevalue("caplog") if MULTI_PROCESS & set(request.path.parts) else None
     yield
-    phases = ("setup", "call", "teardown") if MULTI_PROCESS & set(request.path.parts) else ()
+    sys.path[:] = import_path
+    phases = () if caplog is None else ("setup", "call", "teardown")
     NODE_LOGS.check(caplog.handler.format(record) for phase in phases for record in caplog.get_records(phase))
-
-
-@pytest.fixture(autouse=True)
-def import_path_as_it_was() -> Iterator[None]:
-    """Loading an app puts its directory on the import path, where later tests and what they spawn would find it."""
-    before = list(sys.path)
-    yield
-    sys.path[:] = before
 
 
 @pytest.fixture

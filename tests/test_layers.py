@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -142,13 +142,22 @@ def imported_by(node: ast.AST) -> set[str]:
     return set()
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but without expressions, which are most of a tree."""
+    yield node
+    for field in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, field, ()):
+            yield from statements(child)
+
+
 @cache
 def scan(path: Path) -> tuple[frozenset[str], frozenset[str]]:
     """All imports of a file, including type-only and string imports, and its function-level import statements."""
     names: set[str] = set()
     deferred: set[str] = set()
     functions: list[range] = []
-    for node in ast.walk(ast.parse(text_of(path))):  # yields a function before its body
+    walk = ast.walk if "import_module" in text_of(path) or "__import__" in text_of(path) else statements
+    for node in walk(ast.parse(text_of(path))):  # yields a function before its body
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             functions.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
         elif isinstance(node, ast.Import | ast.ImportFrom | ast.Call):

@@ -16,6 +16,7 @@ from tests.meshnode.models.stub import Stub, completion
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the node's processes in /proc")
 async def test_running_work_finishes_when_the_whole_cgroup_gets_sigterm(cluster, tmp_path):
     async with Stub(completion("yes")) as stub:

@@ -62,6 +62,7 @@ async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_pa
             await asyncio.gather(*calls, return_exceptions=True)
 
 
+@pytest.mark.slow
 async def test_killed_node_recovers_its_budget_lease(cluster: Cluster, tmp_path: Path) -> None:
     hangs = asyncio.Event()
 

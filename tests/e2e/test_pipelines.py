@@ -33,6 +33,7 @@ async def test_a_pipeline_runs_its_programs_on_the_mesh_in_one_trace(pair: Clust
     assert {step.parent for step in steps} == {whole.id}
 
 
+@pytest.mark.slow
 def test_a_blocking_mesh_runs_pipelines_and_optimizes(pair: Cluster) -> None:
     with meshnode.connect(pair.nodes[0].seed) as mesh:
         result = mesh.run_pipeline(Pipeline("p").step("a", "reverse"), {"text": "ab"}, distributed=True)

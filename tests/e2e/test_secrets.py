@@ -84,6 +84,7 @@ def documented_routes():
     return [*sorted(route for route in routes if not route.endswith(("/events", "/tap", "/watch"))), "/data/runs/last"]
 
 
+@pytest.mark.slow
 def test_no_canary_leaves_the_host_that_owns_it(cluster, provider):
     folder, project = cluster.folder, cluster.folder / "project"
     project.mkdir()

@@ -16,6 +16,7 @@ from tests.support.waiting import until
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 async def test_request_is_validated_answered_checked_and_cached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -43,6 +43,7 @@ async def test_a_process_that_does_not_stop_is_killed(tmp_path: Path, monkeypatc
     assert process.popen.returncode == -signal.SIGKILL
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_no_process_outlives_an_interrupted_demo(tmp_path: Path, number: signal.Signals) -> None:
     code = (

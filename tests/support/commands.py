@@ -254,6 +254,7 @@ def _import_all() -> None:
     for name in _LATE:
         with contextlib.suppress(ImportError):
             import_module(name)
+    import_module("meshnode.core.host.build").installed_build()  # cached, so no command reads the sources again
 
 
 def _run() -> NoReturn:

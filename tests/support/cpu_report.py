@@ -7,6 +7,7 @@ figures of every test.
 from __future__ import annotations
 
 import glob
+import math
 import os
 import time
 from collections import Counter, defaultdict
@@ -20,6 +21,7 @@ import pytest
 STARTUP = "(startup and collection)"
 FILES_SHOWN = 30
 #: Reading /proc takes milliseconds, so the CPU time of a quick test counts toward a later test in the same file.
+#: Without `--cpu-times`, it is read once per file.
 SAMPLE_INTERVAL_S = 0.2
 
 
@@ -51,7 +53,8 @@ def folder_of(file: str) -> str:
 class Meter:
     """Adds the CPU time of each test to its last report, which xdist sends to the controller."""
 
-    def __init__(self) -> None:
+    def __init__(self, interval_s: float) -> None:
+        self.interval_s = interval_s
         self.last = 0.0
         self.startup = 0.0
         self.next_sample = 0.0
@@ -59,7 +62,7 @@ class Meter:
 
     def lap(self) -> float:
         before, self.last = self.last, cpu_s()
-        self.next_sample = time.monotonic() + SAMPLE_INTERVAL_S
+        self.next_sample = time.monotonic() + self.interval_s
         return max(0.0, self.last - before)
 
     def pytest_collection_finish(self) -> None:
@@ -112,6 +115,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(Meter())
+    config.pluginmanager.register(Meter(SAMPLE_INTERVAL_S if config.getoption("cpu_times") else math.inf))
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(Summary(config.getoption("cpu_times")))

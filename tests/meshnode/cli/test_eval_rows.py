@@ -45,6 +45,7 @@ def test_an_unknown_output_extension_is_rejected_early(tmp_path):
         pass
 
 
+@pytest.mark.slow
 def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     data = tmp_path / "data.jsonl"
     data.write_text("".join(json.dumps({"text": text, "answer": "cba"}) + "\n" for text in ("abc", "abd")))

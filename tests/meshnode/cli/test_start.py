@@ -200,6 +200,7 @@ async def test_a_token_file_authorizes_remote_changes(start: Start, meshnode: Co
     await ended(node["process"])
 
 
+@pytest.mark.slow
 async def test_a_signal_ends_a_node_that_is_still_joining(meshnode: CommandLine) -> None:
     with silent_seed() as (silent, seed):
         silent.settimeout(120)

@@ -33,6 +33,7 @@ def test_racing_can_be_switched_off():
     assert ([trial.examples for trial in result.trials], result.evaluated, result.held_out) == ([40] * 3, 120, None)
 
 
+@pytest.mark.slow
 def test_slots_stay_busy_without_changing_the_outcome():
     skills, busy = range(56, 80, 3), Chance(slots=32, seconds=0.3)
     result = busy.simulate(skills, 400)

@@ -28,6 +28,7 @@ def run(*command: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_rerun_cell_replaces_declarations() -> None:
     cells = [
         "import meshnode\napp = meshnode.App()" + PROGRAM % ("first", "first"),

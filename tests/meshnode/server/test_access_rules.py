@@ -94,6 +94,7 @@ async def status_of(app, method: str, path: str, headers: dict[str, str]) -> int
     return sent[0]["status"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("host", ["localhost", "foreign.example"])
 @pytest.mark.parametrize("http_read", ["open", "token"])
 async def test_every_route_against_every_credential(

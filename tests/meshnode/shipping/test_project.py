@@ -64,6 +64,7 @@ def test_folder_over_the_limit_is_rejected_before_reading(tmp_path):
         scan_project(tmp_path)
 
 
+@pytest.mark.slow
 async def test_large_folder_takes_flat_memory(tmp_path):
     (tmp_path / "a").mkdir()
     with (tmp_path / "a/weights").open("wb") as file:

@@ -154,6 +154,7 @@ async def test_blocked_loop_times_out_only_the_culprit(
         assert pool.statistics()["tasks_given_up"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("asked_often")
 @pytest.mark.real_workers
 async def test_a_worker_that_fills_memory_is_killed_and_its_task_given_up() -> None:

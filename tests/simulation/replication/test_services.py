@@ -92,9 +92,9 @@ def test_a_faulty_recovery_is_noticed(mutate: Callable[[Patch], None], monkeypat
 @pytest.mark.parametrize(
     "mutate",
     [
+        read_without_asking_anybody,
         never_ask_whether_one_was_replaced,
         look_for_a_leader_though_nobody_waits,
-        read_without_asking_anybody,
     ],
     ids=lambda each: each.__name__,
 )

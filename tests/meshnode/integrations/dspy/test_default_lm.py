@@ -28,6 +28,7 @@ def an_app() -> meshnode.App:
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distributed", [False, True])
 @pytest.mark.sweep
 def test_named_metric_uses_the_app_model(shared_mesh: meshnode.BlockingMesh, distributed: bool) -> None:

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.meshnode.jobs.replay.conftest import STARTUP, Job, seeded
 
 DRAWS = """
@@ -62,6 +64,7 @@ print(json.dumps([*ThreadPoolExecutor(4).map(in_thread, range(8)), *asyncio.run(
 """
 
 
+@pytest.mark.slow
 def test_generators_and_processes_repeat_but_stay_independent(tmp_path: Path) -> None:
     (tmp_path / "draws.py").write_text(DRAWS)
     (tmp_path / "sitecustomize.py").write_text("import os; os.environ['SHADOWED'] = 'ran'")

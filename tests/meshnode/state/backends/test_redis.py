@@ -275,6 +275,7 @@ async def test_partly_evicted_log_is_not_treated_as_empty(
                 break
 
 
+@pytest.mark.slow
 def test_child_process_shares_variables(redis_server: RedisServer) -> None:
     """The child uses the blocking API and knows only the URL."""
     import subprocess

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.conftest import ROOT, Cluster
 
 APP = """
@@ -45,6 +47,7 @@ def use(folder: Path, seed: str) -> tuple[list[str], int]:
     return done.stdout.split(), done.stderr.count("runs from another version of the_app:app")
 
 
+@pytest.mark.slow
 def test_version_mismatch_warns_once(tmp_path: Path) -> None:
     there, here = tmp_path / "there", tmp_path / "here"
     there.mkdir()
