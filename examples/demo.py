@@ -34,7 +34,7 @@ from examples import docstrings, dspy_app, dspy_demo, job_demo, models_demo
 from examples.app import app, prompt
 from examples.docstrings import Example
 from examples.model import Model, ModelError
-from examples.processes import Failed, Process, Processes, wait_for_voters
+from examples.processes import Failed, Process, Processes, advances, wait_for_voters
 from examples.report import Report
 from meshnode.cli.connection.http_client import get
 from meshnode.core.logs import configure_logs
@@ -160,20 +160,16 @@ async def _evaluate_and_kill(
     """Submit a detached run and kill its coordinator. Return the result and the killed process."""
     run = await client.detached.evaluate(PROGRAM, dev, metric="exact")
     report.submitted(run.id, (await run.progress()).copies)
-    killed, done, advanced_at = None, 0, time.monotonic()
+    killed = None
     with report.progress("on the mesh", len(dev)) as bar:
-        while (status := await run.progress()).status in ("queued", "running"):
-            if status.done > done and status.progress is not None:
-                done, advanced_at = status.done, time.monotonic()
+        async for status in advances(run, STALL_S):
+            if status.progress is not None:
                 bar(latest := msgspec.convert(status.progress, Progress))
-                if killed is None and done >= KILL_AT * len(dev):
+                if killed is None and status.done >= KILL_AT * len(dev):
                     killed = next(node for node in nodes if node.name == status.owner)
                     killed.kill()
-                    report.killed(killed.name, killed.popen.pid, done)
-            elif time.monotonic() - advanced_at > STALL_S:
-                raise Failed(f"no progress for {STALL_S:g} s: {status.reason}")
-            await asyncio.sleep(0.05)
-        result = await run.wait()
+                    report.killed(killed.name, killed.popen.pid, status.done)
+        result, status = await run.wait(), await run.progress()
         assert isinstance(result, EvaluationResult)
         if killed is None or status.owner == killed.name:
             raise Failed("the run ended before its coordinator was killed; use more --examples or --latency")

@@ -19,7 +19,7 @@ import meshnode
 from examples import llama, ollama
 from examples.demo import isolated
 from examples.intents import app as task
-from examples.processes import Failed, Process, Processes, wait_for_voters
+from examples.processes import Failed, Process, Processes, advances, wait_for_voters
 from examples.report import Report
 from meshnode.optimization.results import OptimizationResult
 
@@ -97,19 +97,14 @@ async def _optimize_and_kill(
         parallel=1,
     )
     report.submitted(run.id, (await run.progress()).copies)
-    killed, done, advanced_at = None, 0, time.monotonic()
-    while (status := await run.progress()).status in ("queued", "running"):
-        if status.done > done:
-            done, advanced_at = status.done, time.monotonic()
-            report.trial_done(done, status.total, status.score, status.owner)
-            if killed is None:
-                killed = next(node for node in nodes if node.name == status.owner)
-                killed.kill()
-                report.search_killed(killed.name, killed.popen.pid)
-        elif time.monotonic() - advanced_at > STALL_S:
-            raise Failed(f"no progress for {STALL_S:g} s: {status.reason}")
-        await asyncio.sleep(0.25)
-    found = await run.wait()
+    killed = None
+    async for status in advances(run, STALL_S, poll_s=0.25):
+        report.trial_done(status.done, status.total, status.score, status.owner)
+        if killed is None:
+            killed = next(node for node in nodes if node.name == status.owner)
+            killed.kill()
+            report.search_killed(killed.name, killed.popen.pid)
+    found, status = await run.wait(), await run.progress()
     assert isinstance(found, OptimizationResult)
     if killed is None or status.owner == killed.name:
         raise Failed("the search ended before its coordinator was killed")

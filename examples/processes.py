@@ -10,13 +10,17 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.connection.http_client import get
+
+if TYPE_CHECKING:
+    from meshnode.detached.api import RunHandle
+    from meshnode.detached.status import RunStatus
 
 ROOT = Path(__file__).resolve().parent.parent
 GRACE_S = 5.0
@@ -70,6 +74,18 @@ async def wait_for_voters(node: Process, count: int, timeout_s: float = 120.0) -
         if time.monotonic() > deadline:
             raise Failed(f"the mesh has fewer than {count} voters after {timeout_s:g} s")
         await asyncio.sleep(0.1)
+
+
+async def advances(run: RunHandle, stall_s: float, poll_s: float = 0.05) -> AsyncIterator[RunStatus]:
+    """Yield a run's status whenever it has got further, until it ends. Raises Failed if it stalls."""
+    done, advanced_at = 0, time.monotonic()
+    while (status := await run.progress()).status in ("queued", "running"):
+        if status.done > done:
+            done, advanced_at = status.done, time.monotonic()
+            yield status
+        elif time.monotonic() - advanced_at > stall_s:
+            raise Failed(f"no progress for {stall_s:g} s: {status.reason}")
+        await asyncio.sleep(poll_s)
 
 
 class Processes:
