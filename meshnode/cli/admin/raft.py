@@ -14,7 +14,7 @@ from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.host.setup_advice import start_with
+from meshnode.core.host.setup_advice import start_with, uses_up
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
         print_json({**asdict(done.before), "mesh_id": done.mesh_id, "aside": str(done.aside)})
         return
     print_status(f"{data_dir} holds a new epoch of mesh {done.mesh_id}; the old state is kept in {done.aside}")
-    print_status("start this node; the other nodes follow by themselves")
+    print_status(f"start this node{' with `meshnode up`' if uses_up() else ''}; the other nodes follow by themselves")
 
 
 @raft.command()

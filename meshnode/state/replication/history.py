@@ -15,7 +15,7 @@ import structlog
 from consensus.machines.composite import Machine
 from consensus.raft.lineage import Lineage, Position
 from consensus.raft.node import Raft
-from meshnode.core.host.setup_advice import restart
+from meshnode.core.host.setup_advice import restart, uses_up
 from meshnode.core.state_freshness import Freshness
 from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.mesh import Mesh
@@ -132,8 +132,9 @@ class MachineHistory:
         problem = f"its history has diverged from that of {name}, as after a restored disk or `raft repair`"
         if self._data_dir is None or self.core is None:
             return f"{problem}; {restart('this node')} to follow {name}"
+        stop, start = ("run `meshnode down`", "`meshnode up`") if uses_up() else ("stop it", "start it")
         return (
-            f"{problem}; its copy is kept; stop it, and either run `meshnode raft forget {self._data_dir} --yes` and "
-            f"start it with --seed to follow {name}, or run `meshnode raft recover {self._data_dir} --yes` and start "
-            "it to make the mesh follow this copy"
+            f"{problem}; its copy is kept; {stop}, and either run `meshnode raft forget {self._data_dir} --yes` and "
+            f"{start} with --seed to follow {name}, or run `meshnode raft recover {self._data_dir} --yes` and {start} "
+            "to make the mesh follow this copy"
         )
