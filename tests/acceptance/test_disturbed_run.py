@@ -10,8 +10,11 @@ from typing import Any
 
 import pytest
 
+import meshnode
+from meshnode.models.limits.spend_records import GetSpend
+from meshnode.models.limits.spend_replication import CombinedSpend
 from tests.acceptance.test_detached_runs import home_of
-from tests.e2e.conftest import Cluster, get
+from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.e2e.conftest import cluster as cluster
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, completion, silence, whole
 from tests.support.waiting import wait_until
@@ -62,6 +65,12 @@ class Services:
     async def search(self, request: RecordedRequest, write: Write) -> None:
         found = whole(200, f"passage {request.path.partition('=q')[2]}".encode())
         await (whole(404, b"no such index") if self.fault == "dead retriever" else found)(request, write)
+
+
+def requests_known_to(node: RunningNode, client: meshnode.BlockingMesh, run: str) -> int:
+    """Return how many of a run's requests this node could still report if all other nodes died."""
+    request = client._node.mesh.request(node.ready["node_id"], CombinedSpend(GetSpend("run", only=run)), timeout_s=30)
+    return sum(one.calls for one in client._run(request))
 
 
 async def test_a_disturbed_run_has_the_right_score_and_bill(cluster: Cluster, tmp_path: Path) -> None:
@@ -117,13 +126,20 @@ async def test_a_disturbed_run_has_the_right_score_and_bill(cluster: Cluster, tm
         assert (paused["status"], paused["failed"]) == ("paused", 0)
         assert paused["spent_usd"] == pytest.approx(services.billed / 100, rel=0.02)
         wait_until(lambda: webhook.asked, "the message about the pause")
-        command("runs", "resume", "last")
 
-        wait_for_held_requests("slow at the kill")
-        wait_until(lambda: status()["status"] == "running", "a coordinator")
-        [coordinator] = [one for one in cluster.nodes if one.ready["name"] == status()["owner"]]
-        coordinator.kill()
-        services.faults.pop(0)
+        with meshnode.connect(cluster.nodes[-1].seed) as client:
+            command("runs", "resume", "last")
+            wait_for_held_requests("slow at the kill")
+            wait_until(lambda: status()["status"] == "running", "a coordinator")
+            [coordinator] = [one for one in cluster.nodes if one.ready["name"] == status()["owner"]]
+            # A kill also takes the spend records that are not copied yet, and a faster machine has more of them.
+            survivor = next(one for one in cluster.nodes if one is not coordinator)
+            wait_until(
+                lambda: requests_known_to(survivor, client, paused["run"]) >= services.billed - services.held,
+                "a copy of the coordinator's spend records",
+            )
+            coordinator.kill()
+            services.faults.pop(0)
 
         result = command("runs", "wait", "last")
         assert (result["score"], result["failed"]) == (undisturbed["score"], 0)
