@@ -222,6 +222,55 @@ def test_of_two_processes_with_one_identity_the_younger_stops() -> None:
     assert all(node.swim.record(original.node_id) == original.swim.me for node in nodes)
 
 
+def start_alone(cluster: Cluster, original: Node, peers: list[Node], started: int) -> Node:
+    """Start a node's data directory on another host, as the service does when no stored peer responds."""
+    copy = cluster.start(make_record(original.name, started=started, address="copy:7700"))
+    cluster.perform(copy, copy.swim.describe())
+    for peer in peers:
+        cluster.perform(copy, copy.swim.expect(peer.swim.alive(peer.node_id)))
+    return copy
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_a_clone_that_started_alone_stops_before_any_member_accepts_it(seed: int) -> None:
+    cluster = Cluster(seed=seed, faults=Faults(loss=0.05))
+    original, *peers = cluster.warm(cluster.rng.randint(3, 6))
+    addresses = set()
+    cluster.watchers.append(lambda node, change: addresses.add((node.address, change.member.address)))
+    copy = start_alone(cluster, original, peers, started=cluster.rng.choice([7, 90_000]))
+    cluster.kill(peers.pop())
+    if seed % 2:
+        cluster.network.cuts |= {(copy.address, original.address), (original.address, copy.address)}
+    cluster.run(120)
+    assert (copy.stopped_as_twin, original.stopped_as_twin) == (True, False)
+    assert not [peer.name for peer in peers if (peer.address, copy.address) in addresses]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_moved_node_that_started_alone_is_accepted(seed: int) -> None:
+    cluster = Cluster(seed=seed, faults=Faults(loss=0.05))
+    original, *peers = cluster.warm(3)
+    cluster.kill(original)
+    cluster.run(10 * seed)
+    moved = start_alone(cluster, original, peers, started=90_000)
+    assert agreed(cluster, 60)
+    assert not moved.stopped_as_twin
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_clone_behind_a_partition_stops_when_it_heals(seed: int) -> None:
+    cluster = Cluster(seed=seed, faults=Faults(loss=0.05))
+    original, near, far = cluster.warm(3)
+    copy = start_alone(cluster, original, [near, far], started=90_000)
+    links = {(one.address, other.address) for one in (original, near) for other in (copy, far)}
+    cluster.network.cuts |= links | {link[::-1] for link in links}
+    cluster.run(60)
+    cluster.network.cuts.clear()
+    cluster.run(120)
+    assert (copy.stopped_as_twin, original.stopped_as_twin) == (True, False)
+    assert agreed(cluster, 30)
+
+
 @pytest.mark.parametrize("count", [3, 8])
 def test_a_stopped_duplicate_with_the_same_incarnation_is_superseded(count: int) -> None:
     cluster, nodes = cluster_of(count)

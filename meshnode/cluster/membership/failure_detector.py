@@ -13,11 +13,15 @@ are periodically pinged with their Dead claim; a live one refutes it, which heal
 members with its Left claim and uses their acks as confirmation.
 
 A member whose last ack came late is slow rather than dead, so its next probe allows for that round trip.
+
+A node that restarted and reached nobody may run on a copied data directory. It withholds its record, which would
+supersede the original's, until a member has had the chance to name the holder of its identity (`is_unverified`).
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 
 import msgspec
 
@@ -29,6 +33,7 @@ from meshnode.cluster.membership.member_view import MemberView
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
     HEAD_BYTES,
+    NO_LOAD,
     SEAL_BYTES,
     Ack,
     Exchange,
@@ -47,6 +52,7 @@ ROOM = DATAGRAM_BYTES - SEAL_BYTES - HEAD_BYTES
 _RELAYS_MAX = 512  # indirect pings in flight; further requests are ignored
 _HINTED_PROBES_MAX = 8  # external failure hints are ignored while this many probes are in flight
 _LATE_MAX = 64  # timed-out probes tracked for late acks, and members remembered as slow
+_IDENTITY_ROUNDS = 3  # identity checks are repeated, because datagrams get lost
 
 
 class _Probe(msgspec.Struct):
@@ -94,16 +100,21 @@ class Prober:
         self._retries: dict[str, tuple[int, int]] = {}  # node id: earliest tick of the next retry, current back-off
         self._retried: dict[int, MemberEntry] = {}
         self._identified: dict[int, tuple[IdentityHolder, bool]] = {}
+        self._verifying: dict[int, tuple[MemberEntry, int]] = {}  # sequence number -> member, rounds left
+        self.is_unverified = False
         self._leave_pings: dict[int, str] = {}
         self.leave_acks: set[str] = set()  # members that acknowledged this node's leave
         view.suspected = self._on_suspected
         view.twin = lambda record: self.identify(
-            IdentityHolder(record.name, record.address, record.started), joining=False
+            IdentityHolder(record.name, record.address, record.started),
+            [helper.record.address for helper in view.table.sample(rng, settings.indirect_probes)],
+            joining=False,
         )
 
     def probe_next(self) -> int:
         """Probe the next member and return the ticks until the next probe."""
         live = self._view.table.live
+        self.is_unverified &= not live  # a member has found this node at its known address
         # A small mesh has few observers per member, so probe up to three times as often.
         pace = max(1, min(3, 12 // max(1, live)))
         due = max(1, self._settings.probe_interval_ticks // pace) * self._health.multiplier
@@ -148,7 +159,21 @@ class Prober:
         _, backoff = self._retries.get(target.record.node_id, (0, 0))
         backoff = backoff_delay(backoff, self._settings.retry_max_ticks, minimum=self._settings.retry_interval_ticks)
         self._retries[target.record.node_id] = (now + backoff, backoff)
-        self._retry(target)
+        self._verify(target, _IDENTITY_ROUNDS if self.is_unverified else 0)
+
+    def _verify(self, target: MemberEntry, rounds: int) -> None:
+        """Retry a dead member once it has acknowledged `rounds` pings that carry no record.
+
+        A ping without a load report looks outdated, so every release responds with the holder of the sender's identity.
+        """
+        if not rounds:
+            self._retry(target)
+            return
+        self._sequence += 1
+        self._verifying[self._sequence] = (target, rounds - 1)
+        self._timers.after(self._settings.retry_interval_ticks, self._verifying.pop, self._sequence, None)
+        ping = Ping(self._sequence, target.record.node_id, self._view.me.record.node_id, NO_LOAD)
+        self._out.append(Send(target.record.address, ping, target.record.node_id))
 
     def reconnect(self, target: MemberEntry | None) -> None:
         """Reset the backoff of all dead members, and ping `target` now, because this node's network has changed."""
@@ -161,14 +186,24 @@ class Prober:
         self._retried[sequence] = target
         self._timers.after(self._settings.probe_interval_ticks, self._retried.pop, sequence, None)
 
-    def identify(self, holder: IdentityHolder, *, joining: bool) -> None:
-        """Check whether another process uses this identity. The joining process stops, or else the newer one."""
+    def identify(self, holder: IdentityHolder, helpers: Sequence[str], *, joining: bool) -> None:
+        """Check whether another process uses this identity. The joining process stops, or else the newer one.
+
+        helpers: the addresses of members that ping the holder too, in case this node cannot reach it.
+        """
+        self._ping_holder(holder, helpers, joining)
+        for number in range(1, _IDENTITY_ROUNDS):
+            delay = max(1, number * self._settings.probe_timeout_ticks // _IDENTITY_ROUNDS)
+            self._timers.after(delay, self._ping_holder, holder, helpers, joining)
+
+    def _ping_holder(self, holder: IdentityHolder, helpers: Sequence[str], joining: bool) -> None:
         self._sequence += 1
-        me = self._view.me
+        node_id = self._view.me.record.node_id
         self._identified[self._sequence] = (holder, joining)
-        self._timers.after(self._settings.probe_interval_ticks, self._identified.pop, self._sequence, None)
-        ping = Ping(self._sequence, me.record.node_id, me.record.node_id, me.load)
-        self._out.append(Send(holder.address, ping))
+        self._timers.after(self._settings.retry_interval_ticks, self._identified.pop, self._sequence, None)
+        self._out.append(Send(holder.address, Ping(self._sequence, node_id, node_id, self._view.me.load)))
+        request = PingRequest(self._sequence, node_id, holder.address, node_id)
+        self._out.extend(Send(helper, request) for helper in helpers)
 
     def announce_leave(self, target: MemberEntry) -> None:
         """Notify a member that this node has left. Include our record, in case the member does not know us."""
@@ -215,13 +250,17 @@ class Prober:
             if retried.state == "alive":
                 self._out.append(SendReliable(ack.source, self.offer()))
             return
+        if (verifying := self._verifying.pop(ack.sequence, None)) is not None:
+            self._timers.after(self._settings.probe_timeout_ticks // 2, self._verify, *verifying)
+            return
         if self._leave_pings.get(ack.sequence) == ack.source:
             self.leave_acks.add(ack.source)
             return
-        holder, joining = self._identified.pop(ack.sequence, (None, False))
+        holder, joining = self._identified.get(ack.sequence, (None, False))
         me = self._view.me.record
         if holder is None or ack.source != me.node_id or ack.started == me.started:
             return
+        del self._identified[ack.sequence]
         if joining or ack.started < me.started:
             self._out.append(DuplicateIdentity(IdentityHolder(holder.name, holder.address, ack.started)))
         else:

@@ -69,6 +69,10 @@ class Refused(Exception):
         self.redirect = redirect
 
 
+class IdentityInUse(Exception):
+    """Another process runs with this node's identity. That ends the join, whatever the other seeds respond."""
+
+
 class SeedIsSelf(Exception):
     """The seed's address is our own."""
 
@@ -353,7 +357,7 @@ def answer_join(
         return JoinRejection(request.nonce, me.node_id, other_mesh(mesh_id, request.mesh_id), retry=False)
     member, record = swim.member(request.node_id), swim.record(request.node_id)
     holder = None
-    if member is not None and record is not None and member.state in ("alive", "suspect"):
+    if member is not None and record is not None and member.state in ("alive", "suspect", "dead"):  # perhaps cut off
         holder = IdentityHolder(record.name, record.address, record.started)
     return JoinResponse(request.nonce, mesh_id, encode(Alive(me)), holder, time.time_ns() // 1_000_000, dials_back)
 

@@ -1,7 +1,8 @@
 """Persists known members, so that a restarted node finds its mesh even if every seed is gone.
 
 The file is one JSON object, {"mesh_id": …, "peers": [{"name", "address", "alive"}]}, where `alive` is the member's
-encoded record in hexadecimal. It contains no secrets. A corrupt file is ignored.
+encoded record in hexadecimal. "writer" is the process that wrote it, which a copy of the data directory looks for. The
+file contains no secrets, and is ignored if corrupt.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from meshnode.cluster.membership.messages import IdentityHolder
 from meshnode.cluster.membership.swim import Swim
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
@@ -38,6 +40,7 @@ class StoredPeer(msgspec.Struct, frozen=True):
 class _File(msgspec.Struct, frozen=True):
     mesh_id: str
     peers: list[StoredPeer]
+    writer: IdentityHolder | None = None
 
 
 def export_peers(mesh_id: str, content: bytes, members: Iterable[Member]) -> bytes:
@@ -55,6 +58,8 @@ class PeersFile:
         self._path = path
         self._swim = swim
         self._saved: list[StoredPeer] = []
+        self._stored: list[StoredPeer] = []  # the file's content, which may include addresses from a backup
+        self.writer: IdentityHolder | None = None
         self._due = -math.inf
         self._failed_writes = failed_writes.current()
 
@@ -67,7 +72,10 @@ class PeersFile:
         except (OSError, *UNDECODABLE) as error:
             log.warning("cannot read the peers file; ignoring it", path=str(self._path), error=str(error))
             return []
-        return stored.peers if stored.mesh_id == mesh_id else []
+        if stored.mesh_id != mesh_id:
+            return []
+        self._stored, self.writer = stored.peers, stored.writer
+        return stored.peers
 
     def save(self, mesh_id: str) -> None:
         """Store all other members that have not left, if they changed. Live ones come first: the list is truncated."""
@@ -78,8 +86,14 @@ class PeersFile:
             if member.node_id != swim.me.node_id and member.state != "left"
         ]
         if peers != self._saved:
-            self._saved = peers
-            self._write(_File(mesh_id, peers[:_MAX_PEERS]))
+            self._saved = self._stored = peers
+            self._write(_File(mesh_id, peers[:_MAX_PEERS], self.writer))
+
+    def claim(self, mesh_id: str) -> None:
+        """Store this process as the writer. Call it once the previous writer is known to be gone."""
+        me = self._swim.me
+        self.writer = IdentityHolder(me.name, me.address, me.started)
+        self._write(_File(mesh_id, self._stored[:_MAX_PEERS], self.writer))
 
     def save_if_due(self, mesh_id: str, now: float) -> None:
         """Save at most once per interval."""

@@ -31,7 +31,7 @@ from meshnode.cluster.membership.effects import (
     SendReliable,
     UserEventReceived,
 )
-from meshnode.cluster.membership.join import Refused, SeedJoiner, answer_join, duplicate, other_mesh, read_answer
+from meshnode.cluster.membership.join import IdentityInUse, SeedJoiner, answer_join, duplicate, other_mesh, read_answer
 from meshnode.cluster.membership.messages import (
     Ack,
     Alive,
@@ -135,7 +135,7 @@ class Membership:
         #: Called with a request from another mesh, and this node's mesh id. True: this node is about to move there.
         self.on_other_mesh: Callable[[JoinRequest, str | None], bool] = lambda _request, _mesh_id: False
         self._joined = mesh_id is not None  # a returning member may accept joins immediately
-        self._duplicate: asyncio.Future[IdentityHolder] | None = None
+        self._conflict = ""  # the error message, once another process is known to hold this identity
         self._in_flight: set[asyncio.Task[None]] = set()
         self._channel_peers = ChannelPeers(introduce, forget)
         self._round_trips = RoundTrips(settings.probe_interval_ticks * settings.tick_s)
@@ -158,7 +158,7 @@ class Membership:
 
         Seeds and stored peers are retried with backoff until the timeout. Raises JoinError with the reason for each
         seed, such as no response, a different mesh or a duplicate identity. A returning node that gets no response
-        continues alone instead.
+        continues alone instead, unless its identity is in use.
         """
         if self.me.slots:
             self._update_release_info(slots=self.me.slots)
@@ -170,14 +170,20 @@ class Membership:
         try:
             entered = await self.contact(tried, min(timeout_s, _PEERS_S) if is_returning else timeout_s, expect)
         except JoinError as error:
-            if not is_returning or self._rejecting.issuperset(seeds or tried):
+            if self._conflict or not is_returning or self._rejecting.issuperset(seeds or tried):
                 raise
             log.warning("no known peer responds; continuing alone, and retrying", mesh=self.mesh_id, error=str(error))
         founded = not entered and self.mesh_id is None
+        self.mesh_id = self.mesh_id or uuid.uuid4().hex
         if not entered:
-            self.mesh_id = self.mesh_id or uuid.uuid4().hex
+            if self._peers_file and self._peers_file.writer:
+                await self._check_holder(self._peers_file.writer)  # no peer could name the original
+            if self._conflict:
+                raise JoinError(self._conflict)
             self._expect(stored)
         self._joined = True
+        if self._peers_file:
+            self._peers_file.claim(self.mesh_id)
         log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # includes this node
         return founded
 
@@ -190,9 +196,15 @@ class Membership:
         joining.expect = expect if self.mesh_id is None else None
         joining.has_key = not isinstance(self._envelope, PlainEnvelope)
         try:
-            return bool(addresses) and await joining.join(addresses, timeout_s)
+            entered = bool(addresses) and await joining.join(addresses, timeout_s)
+        except (JoinError, IdentityInUse):
+            if not self._conflict:
+                raise
         finally:
             self._rejecting, self._joining = joining.rejecting, None
+        if self._conflict:
+            raise JoinError(self._conflict)
+        return entered
 
     def invite(self, address: str) -> None:
         """Send an invitation to join this mesh to the node at an address."""
@@ -384,6 +396,8 @@ class Membership:
                 self._driver.expedite(self._ticks.end(self._swim.rest()))
 
     def _perform(self, effect: Effect) -> None:
+        if self._conflict:
+            return
         match effect:
             case Send():
                 if isinstance(effect.message, Ping):
@@ -454,14 +468,12 @@ class Membership:
         self._run(self._current_core().finish_exchange(peer, answer))
 
     def _stop_as_duplicate(self, holder: IdentityHolder) -> None:
-        if self._duplicate is not None:
-            if not self._duplicate.done():
-                self._duplicate.set_result(holder)
-            return
-        error = JoinError(duplicate(self._swim.me.node_id, holder))
-        log.error("stopping", error=str(error))
+        """Fall silent for good, and disconnect from every peer, so that this process cannot use the holder's vote."""
+        self._conflict = duplicate(self._swim.me.node_id, holder)
         self._joined = False  # a leave or join response would be attributed to the other process
-        self._fail(error)
+        for member in self.members():
+            self._channel_peers.unregister(member.node_id)
+        self._fail(JoinError(self._conflict))
 
     @staticmethod
     def _now() -> float:
@@ -536,25 +548,18 @@ class Membership:
         before, self.mesh_id = self.mesh_id, answer.mesh_id
         try:
             if answer.holder is not None:
-                await self._check_holder(answer.holder)
+                await self._check_holder(answer.holder, seed.address)
+            if self._conflict:
+                raise IdentityInUse
             self._run(self._current_core().meet(answer.alive))
             await self._exchange(seed.node_id, self._swim.offer(), answer.mesh_id)
         except BaseException:
             self.mesh_id = before
             raise
 
-    async def _check_holder(self, holder: IdentityHolder) -> None:
+    async def _check_holder(self, holder: IdentityHolder, *helpers: str) -> None:
         me = self._swim.me
         if holder.address == me.address or holder.started == me.started:
             return  # this process, or a previous run at the same address
-        self._duplicate = asyncio.get_running_loop().create_future()
-        try:
-            probe_timeout_s = self._settings.probe_timeout_ticks * self._settings.tick_s
-            for _ in range(2):
-                self._run(self._current_core().identify(holder))
-                await asyncio.wait([self._duplicate], timeout=probe_timeout_s / 2)
-                if self._duplicate.done():
-                    raise Refused(duplicate(me.node_id, self._duplicate.result()), final=True)
-        finally:
-            self._duplicate.cancel()
-            self._duplicate = None
+        self._run(self._current_core().identify(holder, *helpers))
+        await asyncio.sleep(self._settings.probe_timeout_ticks * self._settings.tick_s)

@@ -218,7 +218,8 @@ class Swim:
                 prober.on_unknown_sender(message.sequence, source)
             case IdentityConflict():
                 if message.address != self.me.address:
-                    prober.identify(IdentityHolder(message.name, message.address, message.started), joining=False)
+                    holder = IdentityHolder(message.name, message.address, message.started)
+                    prober.identify(holder, [source], joining=prober.is_unverified)
             case QueryResponse():
                 payload = None if message.has_none else message.payload
                 self._out.append(QueryAnswered(message.number, message.source, payload))
@@ -284,9 +285,9 @@ class Swim:
     def _merge_sender(self, exchange: Exchange) -> None:
         self._view.merge(Entry(exchange.source, b"", 0, exchange.load))
 
-    def identify(self, holder: IdentityHolder) -> list[Effect]:
+    def identify(self, holder: IdentityHolder, *helpers: str) -> list[Effect]:
         """Check before joining whether another process uses our identity. If so, `DuplicateIdentity` follows."""
-        self._prober.identify(holder, joining=True)
+        self._prober.identify(holder, helpers, joining=True)
         return self._drain_effects()
 
     def probe_on_hint(self, node_id: str) -> list[Effect]:
@@ -362,6 +363,7 @@ class Swim:
         """Restore a member known before a restart. It is marked dead and retried until it responds."""
         decoded = decode_update(alive)
         if isinstance(decoded, Alive) and self._view.table.get(decoded.record.node_id) is None:
+            self._prober.is_unverified = True
             dead = Dead(decoded.record.node_id, decoded.record.incarnation, self.me.node_id)
             self._view.merge(Entry(alive, encode(self._view.sign(dead)), 0, NO_LOAD))
         return self._drain_effects()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 
 import pytest
@@ -11,6 +12,7 @@ from meshnode import Node
 from meshnode.core.node_identity import load_identity
 from meshnode.errors import JoinError, Unreachable
 from tests.meshnode.cluster.security.conftest import Nodes, states
+from tests.support.ports import free_base
 from tests.support.waiting import until
 
 
@@ -50,6 +52,25 @@ async def test_one_of_two_concurrent_duplicates_is_rejected(nodes: Nodes, keyed:
     everybody = {"seed": "alive", "other": "alive", stays.name: "alive"}
     await until(lambda: all(states(node) == everybody for node in (*seeds, stays)))
     assert await call(seeds[0], node_id) == 1
+
+
+@pytest.mark.parametrize("has_peer", [True, False])
+async def test_a_clone_of_the_founder_is_rejected_while_a_stored_peer_is_off(nodes: Nodes, has_peer: bool) -> None:
+    key_file, data = nodes.key_file(), nodes.folder / "founder"
+    founder = await nodes.start("founder", data_dir=data, key_file=key_file)
+    if has_peer:
+        await nodes.start("peer", founder, key_file=key_file, role="node")
+    await until((data / "peers.json").exists)
+    copy = shutil.copytree(data, nodes.folder / "copy")
+    stored = json.loads((copy / "peers.json").read_text())
+    stored["peers"].append({"name": "laptop", "address": f"127.0.0.1:{free_base()}", "alive": ""})
+    if has_peer:
+        del stored["writer"]  # as earlier releases wrote it, so only the peer can name the founder
+    (copy / "peers.json").write_text(json.dumps(stored))
+    with pytest.raises(JoinError, match=r"already runs as 'founder'.*empty data directory"):
+        await nodes.start("clone", data_dir=copy, key_file=key_file, join_timeout_s=5 if has_peer else 1)
+    await founder.variables.register("count", int, 1)
+    assert founder.failure is None
 
 
 async def call(node: Node, peer: str) -> object:
