@@ -72,6 +72,7 @@ if TYPE_CHECKING:
     from meshnode.mesh import Member, MemberChange, Mesh
     from meshnode.node import Node
     from meshnode.node.blocking_client import BlockingMesh, connect
+    from meshnode.node.core_node import CoreNode
     from meshnode.node.live_topics import LiveUpdate
     from meshnode.node.standalone_variables import variables_at
     from meshnode.optimization.options import OptimizeOptions
@@ -87,6 +88,7 @@ _DEFINED_IN = {
     "App": "meshnode.programs.app",
     "BlockingMesh": "meshnode.node.blocking_client",
     "Config": "meshnode.core.config.node",
+    "CoreNode": "meshnode.node.core_node",
     "EvaluateOptions": "meshnode.evaluation.options",
     "LiveUpdate": "meshnode.node.live_topics",
     "Member": "meshnode.mesh",
@@ -115,6 +117,7 @@ __all__ = [
     "Closed",
     "Config",
     "ConfigError",
+    "CoreNode",
     "EvaluateOptions",
     "InvalidInput",
     "JoinError",

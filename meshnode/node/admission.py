@@ -12,13 +12,14 @@ INTERNAL_PREFIX = "mesh."
 RETRY_AFTER_S = 0.5
 
 _MEMBERSHIP = "mesh.membership."
+TASK = "mesh.task"
 TOOL = "mesh.tool"
 _ROLE = "mesh.ecosystem.run"
 _WORK = frozenset(
     {
         TOOL,
         _ROLE,
-        "mesh.task",
+        TASK,
         "mesh.models.ask",
         "mesh.demos.select",
         "mesh.ecosystem.restart",

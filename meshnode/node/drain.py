@@ -8,23 +8,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import structlog
 
-from meshnode.models.endpoints.remote import DeliveryBarrier
-from meshnode.node.admission import TOOL, is_work
+from meshnode.mesh import Request
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
-    from meshnode.models.request_types import Origin
     from meshnode.node.admission import Admission
-    from meshnode.node.components import NodeComponents
+    from meshnode.node.core_components import CoreComponents
     from meshnode.node.dispatch import Dispatch
 
 log = structlog.get_logger("meshnode.drain")
 
 _POLL_S = 0.02
+
+
+class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
+    """Barrier request: the peer replies after receiving everything sent before it."""
+
+    command: ClassVar[str] = "mesh.models.heard"
+    reply: ClassVar[Any] = bool
 
 
 def drain_timeout_s(config: Config, *, graceful: bool) -> float:
@@ -41,21 +46,19 @@ def drain_timeout_s(config: Config, *, graceful: bool) -> float:
 class Drain:
     """Drains one node."""
 
-    def __init__(self, parts: NodeComponents, dispatch: Dispatch, admission: Admission) -> None:
+    def __init__(self, parts: CoreComponents, dispatch: Dispatch, admission: Admission) -> None:
         self._parts = parts
         self._dispatch = dispatch
         self._admission = admission
-        self._channels = [parts.channels[name] for name in parts.channels.addresses]
 
     async def run(self, timeout_s: float) -> None:
         """Return when no work is left, here or relayed for others, or log a warning after `timeout_s`."""
         parts = self._parts
-        if parts.config.role == "client" and not parts.models.own:
-            return  # a client without models serves no peers
+        if parts.config.role == "client" and not any(feature.serves_peers() for feature in parts.features):
+            return
         self._dispatch.admit = self._admission.draining
-        parts.detached.ownership.drain()
-        parts.work.withdraw()
-        parts.models.withdraw(self._is_from_running_task)
+        for feature in parts.features:
+            feature.withdraw()
         # That may have changed our record. A leader that received it after the handover would take it for a return.
         for voter in parts.replication.status().voters:
             parts.membership.announce_to(voter)
@@ -65,7 +68,7 @@ class Drain:
         deadline = clock() + timeout_s
         try:
             async with asyncio.timeout_at(deadline):
-                await _wait_while(lambda: self._requests(tools=False) or parts.detached.ownership.progress)
+                await _wait_while(lambda: parts.requests(tools=False) or any(one.is_busy() for one in parts.features))
                 self._dispatch.admit = self._admission.stopping
                 await _wait_while(self._in_flight)
                 await _wait_while(parts.channels["inference"].has_unsent_chunks)
@@ -75,16 +78,8 @@ class Drain:
         await self._flush()
         await parts.relay_handover.drain(max(deadline - clock(), parts.config.leave_timeout_s))
 
-    def _requests(self, *, tools: bool = True) -> int:
-        commands = (command for channel in self._channels for command in channel.serving())
-        return sum(is_work(command) and (tools or command != TOOL) for command in commands)
-
     def _in_flight(self) -> int:
-        return self._requests() + self._parts.models.in_flight + len(self._parts.models.limits.abandoned)
-
-    def _is_from_running_task(self, origin: Origin) -> bool:
-        # A thread that a program started may know only its program or run, not its task.
-        return bool(origin.mark or origin.run or origin.program) and self._requests() > 0
+        return self._parts.requests() + sum(feature.in_flight() for feature in self._parts.features)
 
     async def _flush(self) -> None:
         """Do a round trip to peers after the last responses, so that the gossiped leave cannot overtake them."""

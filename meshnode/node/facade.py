@@ -14,8 +14,8 @@ from meshnode.core.live.service import COMMANDS, LiveValues, NodeWatch
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import encode_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, MeshError, Unreachable
-from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import ChannelName, E, Event, Member, MemberChange, R, Request, Responder, State
+from meshnode.node.admission import TASK
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.member_directory import MemberDirectory
 
@@ -89,7 +89,7 @@ class NodeMesh:
 
     async def request(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> R:
         """Send a request to a peer, by id or name, and await the reply."""
-        if isinstance(message, RunTask) and self._variables is not None and self._variables.written_index:
+        if message.command == TASK and self._variables is not None and self._variables.written_index:
             task: Any = message
             message = replace(task, after=self._variables.written_index)
         node_id = self._directory.resolve(peer)

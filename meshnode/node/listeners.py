@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
@@ -28,9 +28,6 @@ from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
-from meshnode.gateway.http.server import listen
-from meshnode.models.cache import TAG as LM_CACHE_TAG
-from meshnode.models.cache import shard_bytes
 from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, local_address, may_move
 from meshnode.node.admission import INTERNAL_PREFIX
 
@@ -41,6 +38,16 @@ if TYPE_CHECKING:
 
 PORT_ATTEMPTS = 20
 _CHANNEL_OFFSETS: dict[ChannelName, int] = {"inference": 1, "coordination": 2, "telemetry": 3, "real_time": 4}
+
+
+class Profile(msgspec.Struct, frozen=True, kw_only=True):
+    """The sockets and the parts of the membership record that depend on a node's features."""
+
+    listen_http: Callable[[str, int], socket.socket] | None = None
+    programs: tuple[str, ...] = ()
+    tags: Mapping[str, str] = {}
+    accepts_apps: bool = False
+    default_cache: bool = False
 
 
 class BoundSockets(msgspec.Struct, frozen=True):
@@ -54,7 +61,12 @@ class BoundSockets(msgspec.Struct, frozen=True):
 
 
 async def bind(
-    node_id: str, config: Config, dispatch: Dispatch, secured: MeshSecurity | None, stack: AsyncExitStack
+    node_id: str,
+    config: Config,
+    profile: Profile,
+    dispatch: Dispatch,
+    secured: MeshSecurity | None,
+    stack: AsyncExitStack,
 ) -> BoundSockets:
     """Bind all sockets and register their cleanup on `stack`. Raises ConfigError."""
     base = config.port
@@ -80,7 +92,9 @@ async def bind(
             stack.callback(tcp_listener.close)
     local = {name: local_address(config.bind, _port_of(address)) for name, address in channels.addresses.items()}
     network.use_sockets(gossip, tcp_listener, local)
-    listener = _listen(config, stack)
+    listener = None
+    if profile.listen_http is not None:
+        listener = stack.enter_context(profile.listen_http(config.http_bind, base + HTTP if base else 0))
     return BoundSockets(
         channels,
         gossip,
@@ -107,7 +121,7 @@ def _bind_base_port(config: Config) -> tuple[socket.socket, socket.socket | None
 
 
 def record_of(
-    node_id: str, node_name: str, config: Config, bound: BoundSockets, *, programs: tuple[str, ...], public_key: bytes
+    node_id: str, node_name: str, config: Config, bound: BoundSockets, *, profile: Profile, public_key: bytes
 ) -> Record:
     """Return the record that this node announces on joining. `public_key` is empty in an unencrypted mesh."""
     host = host_of(config)
@@ -135,29 +149,16 @@ def record_of(
             batch_job=is_batch_job(),
             diskless=config.data_dir is None,
             outbound_only=config.outbound_only,
-            accepts_apps=config.accept_apps is not None,
+            accepts_apps=profile.accepts_apps,
             races=True,
             splits_by_inputs=True,
             live_values=True,
-            default_cache=config.lm_cache is None and shard_bytes(config, has_programs=bool(programs)) > 0,
+            default_cache=profile.default_cache,
             applies_state_model=True,
-        ).add_to(_tags_of(config)),
-        programs=programs,
+        ).add_to({**config.tags, **profile.tags}),
+        programs=profile.programs,
         key=public_key,
     )
-
-
-def _listen(config: Config, stack: AsyncExitStack) -> socket.socket | None:
-    if not config.http:
-        return None
-    listener = listen(config.http_bind, config.port + HTTP if config.port else 0)
-    stack.callback(listener.close)
-    return listener
-
-
-def _tags_of(config: Config) -> dict[str, str]:
-    held = {LM_CACHE_TAG: str(int(config.lm_cache))} if config.lm_cache and config.role == "node" else {}
-    return {**config.tags, **held}
 
 
 def _port_of(address: str) -> int:

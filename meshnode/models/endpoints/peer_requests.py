@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from meshnode.errors import Unreachable
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.endpoints.local import Endpoint
-from meshnode.models.endpoints.remote import DeliveryBarrier, ModelRequest, ResponsePart, response_parts
+from meshnode.models.endpoints.remote import ModelRequest, ResponsePart, response_parts
 from meshnode.models.request_types import Call
 from meshnode.models.routing.model_groups import ModelGroup
 from meshnode.models.routing.server_pool import ServerPool
@@ -30,7 +30,6 @@ class PeerRequests:
         self.in_flight: Counter[str] = Counter()
         mesh.serve(ModelRequest, self._handle_request)
         mesh.serve(HoldsResponse, self._handle_holds)
-        mesh.serve(DeliveryBarrier, lambda _, __: True)
 
     def forget(self, node_id: str) -> None:
         """Drop a departed node's counter, unless it still has requests in flight."""

@@ -62,13 +62,6 @@ class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
     is_probe: bool = False
 
 
-class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
-    """Barrier request: the peer replies after receiving everything sent before it."""
-
-    command: ClassVar[str] = "mesh.models.heard"
-    reply: ClassVar[Any] = bool
-
-
 class RemoteEndpoint:
     """A model on another node, with its last advertisement and, while it is watched, its `live` load and health.
 
