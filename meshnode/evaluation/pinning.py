@@ -34,7 +34,8 @@ class Pins:
         context = TaskContext()
         await context.ready()
         session = context.task_fields().get("variables")
-        return self._variables.all() | (unpack(session) if session else {})
+        shared = {} if self._variables.mismatch() else self._variables.all()  # if unknown here, hosts use their own
+        return shared | (unpack(session) if session else {})
 
     def described(self) -> list[dict[str, Any]]:
         """Describe the app's variables, followed by the mesh's, which take precedence."""

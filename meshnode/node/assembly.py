@@ -30,6 +30,7 @@ from meshnode.node.components import FEATURES, NodeComponents
 from meshnode.node.controllers.node_bindings import tune_cache, tune_models, tune_workers
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.core_assembly import CoreAssembly
+from meshnode.node.core_components import CoreComponents
 from meshnode.node.events import NodeEvents
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_site import job_site
@@ -40,7 +41,6 @@ from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.workers.ecosystems.service import Ecosystems
 
 if TYPE_CHECKING:
-    from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.programs.app import App
 
 
@@ -96,7 +96,7 @@ class Assembly:
             work=work,
             demos=demos,
             detached=detached,
-            jobs=self._jobs(detached, models, core.secured),
+            jobs=self._jobs(detached, models, core),
             lm_cache=lm_cache,
             models=models,
             ecosystems=ecosystems,
@@ -145,10 +145,10 @@ class Assembly:
         models.advertiser.open()
         return models
 
-    def _jobs(self, detached: DetachedRuns, models: Models, secured: MeshSecurity | None) -> Jobs:
+    def _jobs(self, detached: DetachedRuns, models: Models, core: CoreComponents) -> Jobs:
         config = self.config
         models.job_terms = RemoteJobTerms(self.mesh).apply
-        site = partial(job_site, config, self.mesh, models, secured)
+        site = partial(job_site, config, self.mesh, models, core.variables, core.secured)
         return Jobs(self.mesh, detached, site, slots=0 if config.accept_apps is None else config.job_slots)
 
     async def _worker_socket(self, models: Models, cache: LmCache | None) -> Mapping[str, str]:

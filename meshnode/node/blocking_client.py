@@ -15,10 +15,11 @@ import structlog
 
 from meshnode.core.config.node import Config
 from meshnode.core.host.join_settings import NODE_STOPPED, settings_for_saved_mesh
+from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.detached.blocking_api import BlockingDetachedRuns
-from meshnode.errors import AppError, InvalidInput
+from meshnode.errors import AppError, ConfigError, InvalidInput
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
@@ -421,7 +422,19 @@ def _saved_mesh_settings() -> dict[str, Any]:
     saved = settings_for_saved_mesh()
     if saved is not None and not saved["seeds"]:
         log.warning(f"continuing without the mesh: {NODE_STOPPED}")
+    elif saved is None and (nodes := _local_nodes()):
+        log.warning(
+            f"this process is a mesh by itself, with its own variables, although {nodes[0].name} runs on this machine; "
+            f'to join that node, write connect("{nodes[0].gossip}"), with key_file= if its mesh has a key'
+        )
     return saved if saved is not None and saved["seeds"] else {}
+
+
+def _local_nodes() -> list[LocalNode]:
+    try:
+        return running()
+    except (ConfigError, OSError):  # a process without a mesh needs no runtime directory
+        return []
 
 
 async def _start(config: Config, app: App | None) -> Node:

@@ -20,7 +20,7 @@ from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.settings import PROFILES
 from meshnode.cluster.security.factory import open_security
 from meshnode.cluster.security.key_rotation import RotationParticipant, RotationStep
-from meshnode.core.host.saved_mesh import MESH_WIDE_SETTINGS
+from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.tracing import SpanRecorder
@@ -85,7 +85,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
         # A broken link is the first sign of a failure, so probe the peer immediately.
         self.dispatch.on_left(membership.probe_on_hint)
         self.dispatch.on_left(replication.lost)
-        backend = NodeStateBackend(config.variables_url, self.mesh, self.spans)
+        backend = NodeStateBackend(config.variables_url, self.mesh, self.spans, role=config.role)
         self.stack.push_async_callback(backend.close)
         self.mesh.track_writes_in(backend.state)
         self.mesh.attach_slots(slots)
@@ -108,8 +108,8 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             events=NodeEvents(membership.events),
             replication=replication,
             home=backend,
-            variables=Variables(backend.state, declared, self.name),
-            sessions=Sessions(backend.state, declared, node_id, self.name),
+            variables=Variables(backend.state, declared, self.name, mismatch=backend.mismatch),
+            sessions=Sessions(backend.state, declared, node_id, self.name, mismatch=backend.mismatch),
             supervisor=Supervisor(lambda name, error: self.fail(MeshError(f"{name}: {error}"))),
         )
 
@@ -165,7 +165,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
 
     def _serve_key_requests(self, secured: MeshSecurity, bound: BoundSockets) -> None:
         """Serve invitations and key rotation. A rotation revokes the open invitations."""
-        shared = {name: getattr(self.config, name) for name in MESH_WIDE_SETTINGS}
+        shared = {name: value for name in MESH_WIDE_SETTINGS if (value := getattr(self.config, name))}
         issuer = Issuer(self.mesh, self.identity, secured, self.config.data_dir, shared)
         self.stack.push_async_callback(issuer.close)
         issuer.serve(bound.network)

@@ -37,6 +37,7 @@ from meshnode.node.facade import NodeMesh
 from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.listeners import Profile
 from meshnode.node.member_directory import MemberDirectory
+from meshnode.state.variables import serving_declarations
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
@@ -107,6 +108,7 @@ class CoreNode:
             await self._join()
             if isinstance(self._failure, JoinError):
                 raise self._failure
+            self._stack.enter_context(serving_declarations(self.variables))
         except BaseException:
             await self._stack.aclose()
             raise

@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.host.inherited_settings import HOST_SETTINGS
 from meshnode.core.host.user_directories import state_dir
 from meshnode.jobs.execution import Site
 from meshnode.mesh import Mesh
 from meshnode.models.service import Models
 from meshnode.shipping.project_cache import ProjectCache
+from meshnode.state.variable_declarations import JOB_VALUES, UNKNOWN_STATE
+from meshnode.state.variables import Variables
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
 
+_MAX_VALUES_BYTES = 100_000  # Linux limits an environment variable to 128 KiB
 
-def job_site(config: Config, mesh: Mesh, models: Models, secured: MeshSecurity | None) -> Site:
+
+def job_site(config: Config, mesh: Mesh, models: Models, variables: Variables, secured: MeshSecurity | None) -> Site:
     """Return a node's site. Without `accept_apps`, it serves only submissions and the jobs that run with `--here`."""
     root = (config.accept_apps or state_dir()).absolute()
 
     def mesh_variables() -> dict[str, str]:
-        shared = {
+        shared = {name: getattr(config, name) for name in HOST_SETTINGS} | {
             "seeds": ",".join(config.seeds) if mesh.me.outbound_only else mesh.me.address,
-            "bind": config.bind,
             "key_file": config.key_file and config.key_file.absolute(),
-            "gossip_profile": config.gossip_profile,
-            "gossip_transport": config.gossip_transport,
         }
-        return {f"MESHNODE_{setting.upper()}": str(value) for setting, value in shared.items() if value}
+        settings = {f"MESHNODE_{setting.upper()}": str(value) for setting, value in shared.items() if value}
+        return {**settings, JOB_VALUES: _encoded_values(variables)}
 
     def known_secrets() -> ConfiguredSecrets:
         secrets = ConfiguredSecrets()
@@ -47,3 +51,10 @@ def job_site(config: Config, mesh: Mesh, models: Models, secured: MeshSecurity |
         mesh_variables=mesh_variables,
         known_secrets=known_secrets,
     )
+
+
+def _encoded_values(variables: Variables) -> str:
+    is_known = variables.freshness != "unknown" and variables.mismatch() is None
+    if is_known and len(values := json.dumps(variables.all())) <= _MAX_VALUES_BYTES:
+        return values
+    return json.dumps({UNKNOWN_STATE: "this job has no copy of the shared variables; call meshnode.connect() first"})

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from consensus.machines.variables import Change
-from meshnode.errors import NoLeader, Unreachable
+from meshnode.errors import ConfigError, NoLeader, Unreachable
 from meshnode.mesh import State
 from meshnode.state.variable_declarations import UNKNOWN_STATE
 
@@ -71,7 +71,11 @@ class VariablePusher:
         self._due = None
         # Stale values are pushed only once a run has waited for current ones.
         self._has_values = self._has_values or self._state.freshness.is_synced
-        self._push(self._read() if self._has_values else {UNKNOWN_STATE: str(self._state.freshness.error())})
+        try:
+            values = self._read() if self._has_values else {UNKNOWN_STATE: str(self._state.freshness.error())}
+        except ConfigError as error:  # the mesh stores them elsewhere
+            values = {UNKNOWN_STATE: str(error)}
+        self._push(values)
 
     def _note(self, changes: list[Any]) -> None:
         if self._due is None and (not changes or any(isinstance(change, Change) for change in changes)):

@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import hashlib
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -158,7 +158,16 @@ class Session:
 class Sessions:
     """The open sessions of this node. `owner` is the node id."""
 
-    def __init__(self, state: State, declared: Mapping[str, Variable[Any]], owner: str, writer: str) -> None:
+    def __init__(
+        self,
+        state: State,
+        declared: Mapping[str, Variable[Any]],
+        owner: str,
+        writer: str,
+        *,
+        mismatch: Callable[[], str | None] = lambda: None,
+    ) -> None:
+        self._mismatch = mismatch
         self.owner = owner
         self.opened: set[Session] = set()
         self._state = state
@@ -168,7 +177,9 @@ class Sessions:
     def make(self, ttl_s: float, metadata: Mapping[str, str] | None) -> Session:
         """Create a session without starting it."""
         session: Session
-        variables = Variables(self._state, self._declared, self._writer, session=lambda: session._id)
+        variables = Variables(
+            self._state, self._declared, self._writer, session=lambda: session._id, mismatch=self._mismatch
+        )
         session = Session(self, self._state, variables, ttl_s, metadata or {})
         return session
 

@@ -5,10 +5,13 @@ A declaration stores no value: values live in the mesh and are pushed to workers
 
 from __future__ import annotations
 
+import json
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
@@ -30,8 +33,13 @@ _KINDS: Mapping[Any, Kind] = {
     "module": "module",
 }
 
+_OUTSIDE_A_RUN: Mapping[str, Any] = MappingProxyType({})
 #: The variable values in the current context. A worker sets this around each program call.
-variables_here: ContextVar[Mapping[str, Any]] = ContextVar("variables_here", default=MappingProxyType({}))
+variables_here: ContextVar[Mapping[str, Any]] = ContextVar("variables_here", default=_OUTSIDE_A_RUN)
+#: The running nodes of this process, oldest first: the variables that each declares, and its `read(name, default)`.
+connected: list[tuple[Mapping[str, Variable[Any]], Callable[[str, Any], Any]]] = []
+#: Internal environment variable with the mesh's values when a job's attempt started, as JSON.
+JOB_VALUES = "_MESHNODE_JOB_VARIABLES"
 
 #: Pushed to workers, with the reason as its value, while the node does not know the variables. Not a valid name.
 UNKNOWN_STATE = ""
@@ -61,6 +69,18 @@ class _UnknownVariables(Mapping[str, Any]):
 def guarded(values: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the variables that a program sees. If the pushed values are unknown, reading them raises NoLeader."""
     return _UnknownVariables(values) if UNKNOWN_STATE in values else values
+
+
+def _value_outside_a_run(variable: Variable[Any]) -> Any:
+    if nodes := connected[::-1]:
+        read = next((read for declared, read in nodes if declared.get(variable.name) is variable), nodes[0][1])
+        return read(variable.name, variable.initial)
+    return _job_values(os.environ.get(JOB_VALUES, "{}")).get(variable.name, variable.initial)
+
+
+@lru_cache(maxsize=1)
+def _job_values(encoded: str) -> Mapping[str, Any]:
+    return guarded(json.loads(encoded))
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +116,13 @@ class Variable(Generic[T]):
         return checked
 
     def get(self) -> T:
-        """Return the value for the current run, or the initial value outside a run."""
-        value: T = variables_here.get().get(self.name, self.initial)
+        """Return the value for the current run, or else that of the mesh to which this process is connected.
+
+        A job that is not connected gets the mesh's value at its start. Without any mesh, this is the initial value.
+        Raises NoLeader or ConfigError if the mesh's value is unknown.
+        """
+        values = variables_here.get()
+        value: T = _value_outside_a_run(self) if values is _OUTSIDE_A_RUN else values.get(self.name, self.initial)
         return value
 
     def build(self, *args: Any, **options: Any) -> Any:

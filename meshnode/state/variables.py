@@ -22,8 +22,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
@@ -31,9 +33,9 @@ import structlog
 
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
-from meshnode.errors import AppError, InvalidInput, MeshError, NoLeader
+from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NoLeader
 from meshnode.mesh import Consistency, State
-from meshnode.state.variable_declarations import declare
+from meshnode.state.variable_declarations import connected, declare
 from meshnode.state.watch import VariableChange as VariableChange  # re-exported for compatibility
 from meshnode.state.watch import Watch as Watch
 from meshnode.state.watch import public
@@ -53,7 +55,8 @@ OWN_WRITES_S = 2.0  # how long a cached read waits for this node's writes, in ca
 class Variables:
     """One node's access to the shared variables. `declared` are its app's variables; `writer` is its name.
 
-    `session()` returns the id of the session that owns newly registered variables, or None.
+    `session()` returns the id of the session that owns newly registered variables, or None. `mismatch()` explains
+    why `state` is not where the mesh stores its variables, if so; reads and writes then raise ConfigError.
     """
 
     def __init__(
@@ -63,11 +66,17 @@ class Variables:
         writer: str,
         *,
         session: Callable[[], str | None] = lambda: None,
+        mismatch: Callable[[], str | None] = lambda: None,
     ) -> None:
         self._state = state
         self.declared = declared
         self._writer = writer
         self._session = session
+        self.mismatch = mismatch
+
+    def _check_backend(self) -> None:
+        if (problem := self.mismatch()) is not None:
+            raise ConfigError(problem)
 
     @property
     def state(self) -> State:
@@ -81,6 +90,7 @@ class Variables:
 
     async def get(self, name: str, default: Any = _MISSING, *, consistency: Consistency = "cached") -> Any:
         """Return a value. For an unknown variable, return `default` or raise InvalidInput. Raises NoLeader."""
+        self._check_backend()
         state = self._state
         if consistency not in ("cached", "stale"):
             await state.barrier(consistency)
@@ -94,6 +104,7 @@ class Variables:
 
     def peek(self, name: str, default: Any = _MISSING) -> Any:
         """Return the local value without waiting, for synchronous code. Raises NoLeader if it is unknown."""
+        self._check_backend()
         self._state.freshness.check()
         known = self._state.machine.variables.get(name)
         if known is not None:
@@ -109,6 +120,7 @@ class Variables:
 
     def all(self) -> dict[str, Any]:
         """Return all local values by name. Raises NoLeader if they are unknown."""
+        self._check_backend()
         self._state.freshness.check()
         values = {name: variable.initial for name, variable in self.declared.items()}
         values.update((variable.declaration.name, variable.value) for variable in self._state.machine.variables)
@@ -137,6 +149,7 @@ class Variables:
         self, name: str, value: Any, *, metadata: Mapping[str, str] | None = None, timeout_s: float = WRITE_TIMEOUT_S
     ) -> int:
         """Change a value and return its version. Raises InvalidInput (nothing was sent), NoLeader, OutcomeUnknown."""
+        self._check_backend()
         wall_ms = time.time_ns() // 1_000_000
         state, command = self._state, Set(name, value, dict(metadata) if metadata else {}, self._writer, wall_ms)
         refusal = state.machine.variables.check(command)
@@ -159,6 +172,7 @@ class Variables:
         timeout_s: float = WRITE_TIMEOUT_S,
     ) -> bool:
         """Compare and set: change the value only if it is `expected`. Returns whether it was changed."""
+        self._check_backend()
         command = Compare(name, expected, value, dict(metadata or {}), self._writer, _wall_ms())
         await self._catch_up(name, timeout_s)
         self._state.check(command)
@@ -191,6 +205,7 @@ class Variables:
 
     async def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
         """Remove a variable and its history, if it exists."""
+        self._check_backend()
         await self._state.propose(Unregister(name, self._writer), timeout_s)
 
     def watch(self, name: str | None = None, *, after: int | None = None) -> Watch:
@@ -200,6 +215,7 @@ class Variables:
         only as far as the variable's history reaches; `change.missed` reports any gap. This node's writes acknowledged
         before the call are not repeated.
         """
+        self._check_backend()
         self._state.follow()
         now = max(self._state.machine.version, self._state.written_version)
         watch = Watch(self._state, name, now if after is None else after)
@@ -218,6 +234,7 @@ class Variables:
 
     async def history(self, name: str) -> list[VariableChange]:
         """Return a variable's recent changes from the local copy, oldest first."""
+        self._check_backend()
         await self._state.freshness.require_known()
         known = self._state.machine.variables.get(name)
         if known is None:
@@ -243,10 +260,13 @@ class Variables:
                         why=str(refused),
                     )
                     break
+                except ConfigError:
+                    return  # each read reports it
                 except MeshError:
                     await asyncio.sleep(0.5)
 
     async def _register(self, variable: Variable[Any], session: str | None, timeout_s: float) -> None:
+        self._check_backend()
         declaration = Declaration(
             variable.name,
             variable.kind,
@@ -271,6 +291,27 @@ class Variables:
             await self._state.barrier("linearizable", timeout_s)
             if known.get(name) is None and name in self.declared:
                 await self._register(self.declared[name], None, timeout_s)
+
+
+@contextlib.contextmanager
+def serving_declarations(variables: Variables) -> Iterator[None]:
+    """Make `Variable.get` read these variables outside of runs, on any thread. Enter it on the node's event loop."""
+    loop, thread, pid, state = asyncio.get_running_loop(), threading.get_ident(), os.getpid(), variables.state
+
+    def read(name: str, default: Any) -> Any:
+        if os.getpid() == pid and (not state.freshness.is_synced or state.machine.index < state.written_index):
+            if threading.get_ident() != thread:
+                return asyncio.run_coroutine_threadsafe(variables.get(name, default), loop).result()
+            state.follow()
+        if not state.freshness.is_known:
+            raise state.freshness.error()
+        return variables.peek(name, default)
+
+    connected.append((variables.declared, read))
+    try:
+        yield
+    finally:
+        connected.remove((variables.declared, read))
 
 
 def _wall_ms() -> int:

@@ -119,7 +119,8 @@ def _schedule_forced_exit() -> None:
 
 async def _run(node: Node, registration: Path | None, *stops: asyncio.Event) -> None:
     shared_key_file = node.shared_key.file if node.shared_key else None
-    with registered(node.ready, node.token, node.model_key, shared_key_file, path=registration):
+    entry = {**node.ready, "variables_url": node.config.variables_url}
+    with registered(entry, node.token, node.model_key, shared_key_file, path=registration):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
         _greet(node)

@@ -34,8 +34,9 @@ from meshnode.cli.setup.settings import (
     with_joiner_port,
 )
 from meshnode.core.addresses import has_port, join_address, split_address
+from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.node_registry import LocalNode
-from meshnode.core.host.saved_mesh import MESH_WIDE_SETTINGS, SavedMesh, load_saved_mesh, mesh_directory
+from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.core.host.setup_advice import free_base_port
 from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import ConfigError, JoinError, MeshError
@@ -163,7 +164,10 @@ def join(
         if before is not None and seed in before.settings.get("seeds", ()):
             raise JoinError(f"{error}. This machine has joined before: `meshnode up` starts its node") from None
         raise
-    saved = with_flags(saved, {name: value for name, value in grant.settings.items() if name in MESH_WIDE_SETTINGS})
+    shared = {name: value for name, value in grant.settings.items() if name in MESH_WIDE_SETTINGS}
+    if launch.config.variables_url is not None:  # this machine may reach the backend at another address
+        shared.pop("variables_url", None)
+    saved = with_flags(saved, shared)
     launch = replace(launch, saved=saved, config=node_config(saved))
     save_keys(saved.key_file, parse_keys(grant.key_file, "the inviter's key file"))
     saved.save()

@@ -14,7 +14,8 @@ from click.core import ParameterSource
 
 from meshnode.cli.node.options import SettingsCommand, load
 from meshnode.core.addresses import is_loopback, split_address
-from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, MESH_WIDE_SETTINGS, SavedMesh
+from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
+from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, SavedMesh
 from meshnode.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ def with_flags(saved: SavedMesh, given: Mapping[str, Any], unset: Collection[str
         raise ConfigError("a client runs no code, so it cannot accept apps; leave out --client or --accept-apps")
     # Clients read these from the saved mesh, also if the node got them from its environment.
     shared = {name: getattr(config, name) for name in MESH_WIDE_SETTINGS if config.sources[name] != "default"}
+    shared.pop("variables_url", None)  # as a saved flag, it would override a changed password
     return replace(changed, settings=settings | shared)
 
 

@@ -28,7 +28,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_lines, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.parse_values import parse_typed_list
-from meshnode.errors import ConfigError, InvalidInput
+from meshnode.errors import ConfigError, InvalidInput, Unreachable
 
 consistency_option = click.option(
     "--consistency",
@@ -153,12 +153,20 @@ def watch(name: str, after: int | None, node: MeshConnection, as_json: bool) -> 
     """Print every change of a variable, in order.
 
     Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
-    versions.
+    versions. If the node stops, exit 1 and name the version to resume after.
     """
+    path = f"/variables/{_quoted(name)}"
+    if after is None:
+        after = http_client.get(node, path)["version"]
     print_waiting(f"changes of {name}")
-    query = "" if after is None else f"?after={after}"
-    for change in get_lines(node, f"/variables/{_quoted(name)}/watch{query}"):
-        print_json(change, on_one_line=True) if as_json else print_line(_line(change))
+    reason = "the node ended the watch"
+    try:
+        for change in get_lines(node, f"{path}/watch?after={after}"):
+            print_json(change, on_one_line=True) if as_json else print_line(_line(change))
+            after = change["version"]
+    except Unreachable as error:
+        reason = str(error).rstrip("?")
+    raise Unreachable(f"{reason}; resume on any node with --after {after}")
 
 
 @variables.command()

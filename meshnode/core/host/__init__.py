@@ -2,6 +2,7 @@
 
 node_registry       lets the command line find local nodes
 node_client         the client of a node's HTTP API
+inherited_settings  the settings that clients, jobs and joiners take over
 join_settings       how a client joins this machine's mesh
 user_directories    the user's home and state directories
 socket_directories  directories for worker sockets

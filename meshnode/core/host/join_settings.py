@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from meshnode.core.addresses import join_address, split_address
+from meshnode.core.host.inherited_settings import HOST_SETTINGS
 from meshnode.core.host.node_client import get_json
 from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.host.saved_mesh import load_saved_mesh
@@ -15,8 +16,6 @@ from meshnode.core.host.system_info import working_directory
 from meshnode.errors import MeshError
 
 NODE_STOPPED = "this machine's node is stopped, and its mesh has no other node to contact; start it: meshnode up"
-#: Settings that a client copies from a member on the same machine.
-_SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport", "direct_links")
 
 
 def settings_for_saved_mesh() -> dict[str, Any] | None:
@@ -93,7 +92,8 @@ def resolve_node_path(file: str | None, node: LocalNode) -> str | None:
 def _shared_settings(node: LocalNode) -> dict[str, Any]:
     values = get_json(node, "/config")["values"]
     values["key_file"] = resolve_node_path(values.get("key_file"), node)
-    return {name: values[name] for name in _SHARED if values.get(name)}
+    values["variables_url"] = node.variables_url  # HTTP hides its password
+    return {name: values[name] for name in HOST_SETTINGS if values.get(name)}
 
 
 def _addresses_of(seed: str) -> set[str]:

@@ -55,6 +55,7 @@ class LocalNode(NamedTuple):
     tls: bool = False
     tls_fingerprint: str | None = None
     build: str | None = None
+    variables_url: str | None = None
 
     @property
     def url(self) -> str:
@@ -94,7 +95,7 @@ def running() -> list[LocalNode]:
                 path.unlink(missing_ok=True)
         elif record.get("http"):
             names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint", "build")
-            values = {field: record.get(field) for field in names}
+            values = {field: record.get(field) for field in (*names, "variables_url")}
             if record.get("model_key_file"):  # the key may have been rotated since the node started
                 with contextlib.suppress(ConfigError):
                     values["model_key"] = read_shared_key(Path(record["model_key_file"]))

@@ -23,12 +23,11 @@ from typing import Any
 
 from meshnode.core.addresses import is_virtual
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.user_directories import state_dir
 from meshnode.errors import ConfigError
 
 DIRECTORY_VARIABLE = "MESHNODE_MESH_DIR"
-#: Settings that must be the same on every member.
-MESH_WIDE_SETTINGS = ("gossip_profile", "gossip_transport")
 #: The node's entry in the registry. It is here because the runtime directory may be deleted when the user logs out.
 REGISTRATION_FILE = "node.json"
 _FILE = "mesh.json"
