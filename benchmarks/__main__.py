@@ -38,7 +38,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "backup": (["100"], "a backup of a running mesh vs. sqlite3 .backup"),
     "workers": ([], "worker processes"),
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
-    "demos": (["--quick"], "quality and cost of consensus demo selection"),
+    "demos": (["--quick"], "the cost of a round of demo selection"),
     "optimizers": (["--quick"], "scores, calls and dollars of optimization vs. other optimizers"),
     "models": (["--seconds", "1"], "model gateway vs. nginx, smg and vllm-router"),
     "models.routing": (["--seeds", "1"], "cache-aware routing vs. smg and vllm-router"),

@@ -18,7 +18,6 @@ from typing import TypeVar
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from benchmarks.demos.task import split
 from consensus.bft.messages import Message
 from consensus.bft.node import Decided, Effect, Persist, Send, Simplex
 from consensus.bft.quorum import Round
@@ -26,19 +25,20 @@ from consensus.machines.composite import encode_command
 from consensus.machines.rounds import (
     Command,
     Commit,
-    OpenRound,
+    OpenRankedRound,
     Rounds,
     RoundState,
     Settle,
-    Show,
+    ShowRanking,
     Submit,
     candidates_each,
 )
 from consensus.machines.values import Refusal
 from consensus.selection.agreement import Rules, conclude
 from consensus.selection.candidates import Candidate, set_digest
-from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal
-from examples.docstrings import Example
+from consensus.selection.ranking import MAX_RANKED, Ranked, Ranking
+from consensus.selection.scores import SALT_BYTES, Commitment
+from examples.docstrings import Example, load
 from meshnode.core.node_identity import verify
 from meshnode.optimization.demos.trace import trace_of
 from meshnode.optimization.demos.validator import TICK_S, TIMING
@@ -133,9 +133,9 @@ def _held(keys: dict[str, Ed25519PrivateKey]) -> _Log:
     rng = random.Random(len(keys))
     log = _Log()
     public = {name: key.public_key().public_bytes_raw() for name, key in keys.items()}
-    log.add(OpenRound(ROUND_ID, "0" * 32, public, Rules("docstring", K)))
+    log.add(OpenRankedRound(ROUND_ID, "0" * 32, public, Rules("docstring", K)))
     the_round = log.state.round
-    train, _ = split(0)
+    train, _ = load()
     most = candidates_each(len(keys))
     for place, (name, key) in enumerate(keys.items()):
         own = []
@@ -145,17 +145,16 @@ def _held(keys: dict[str, Ed25519PrivateKey]) -> _Log:
         whole = Submit(ROUND_ID, name, tuple(own))
         log.add(msgspec.structs.replace(whole, signature=key.sign(whole.signed_bytes(the_round))))
     merged = log.state.merged
-    truth = [rng.randint(0, SCALE) for _ in merged]
+    ranked = tuple(Ranked(tuple(rng.sample(range(len(merged)), K)), rng.random()) for _ in range(MAX_RANKED))
     reveals = []
     for name, key in keys.items():
-        scores = tuple(min(SCALE, max(0, score + rng.randint(-60_000, 60_000))) for score in truth)
-        reveal = Reveal(name, set_digest(merged), scores, rng.randbytes(SALT_BYTES))
+        reveal = Ranking(name, set_digest(merged), (), rng.randbytes(SALT_BYTES), ranked=ranked)
         reveals.append(msgspec.structs.replace(reveal, signature=key.sign(reveal.signed_bytes(the_round))))
         promise = Commitment(name, reveal.commitment_hash(the_round))
         promise = msgspec.structs.replace(promise, signature=key.sign(promise.signed_bytes(the_round)))
         log.add(Commit(ROUND_ID, promise))
     for reveal in reveals:
-        log.add(Show(ROUND_ID, reveal))
+        log.add(ShowRanking(ROUND_ID, reveal))
     return log
 
 

@@ -31,6 +31,7 @@ reads a clock, or puts text from a library or Python in a result. Nesting depth 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
@@ -64,6 +65,7 @@ _WITH_LEDGER = formats.SINCE[ledger.Take]
 _WITH_RUNS = formats.SINCE[runs.CreateRun]
 _WITH_KEYS = formats.SINCE[api_keys.AddKey]
 _WITH_PROMOTIONS = formats.SINCE[promotions.Promote]
+_WITH_RANKINGS = formats.SINCE[rounds.OpenRankedRound]
 Result: TypeAlias = (
     variables.Written
     | variables.Compared
@@ -118,12 +120,7 @@ _command_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(
     | sessions.Start
     | sessions.Renew
     | sessions.Stop
-    | rounds.OpenRound
-    | rounds.Submit
-    | rounds.Commit
-    | rounds.Show
-    | rounds.Proceed
-    | rounds.Settle
+    | rounds.Command
     | ledger.Limit
     | ledger.Take
     | runs.Command
@@ -142,6 +139,7 @@ _header_decoder = msgspec.msgpack.Decoder(_Header)
 _sessions_decoder = msgspec.msgpack.Decoder(list[sessions.Session])
 _variables_decoder = msgspec.msgpack.Decoder(list[variables.Stored])
 _round_decoder = msgspec.msgpack.Decoder(rounds.RoundState)
+_ranked_round_decoder = msgspec.msgpack.Decoder(rounds.RankedRoundState)
 _LENGTH = struct.Struct("<I")
 
 
@@ -295,20 +293,22 @@ class Machine:
         is omitted.
         """
         written = self.format if reads is None else min(self.format, reads)
-        return self._chunks(
+        unranked = [one for one in self.rounds if not isinstance(one, rounds.RankedRoundState)]
+        ranked = [one for one in self.rounds if isinstance(one, rounds.RankedRoundState)]
+        chunks = self._chunks(
             _Header(
                 written,
                 self.index,
                 self.log_ms,
                 len(self.sessions),
                 len(self.variables),
-                len(self.rounds),
+                len(unranked),
                 self.version,
             ),
             self._clients.dump(),
             list(self.sessions),
             self.variables.dump(),
-            list(self.rounds),
+            unranked,
             [
                 part.dump()
                 for since, part in (
@@ -320,6 +320,9 @@ class Machine:
                 if written >= since
             ],
         )
+        if written < _WITH_RANKINGS:
+            return chunks
+        return itertools.chain(chunks, (_part(_encoder.encode(one)) for one in (len(ranked), *ranked)))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot, split into chunks at any boundaries. Raises SnapshotRefused."""
@@ -350,6 +353,9 @@ class Machine:
             restored_promotions = promotions.Promotions()
             if header.format_version >= _WITH_PROMOTIONS:
                 restored_promotions.restore(next(parts, b""))
+            if header.format_version >= _WITH_RANKINGS:
+                ranked = msgspec.msgpack.decode(next(parts, b""), type=int)
+                restored_rounds += [_ranked_round_decoder.decode(next(parts, b"")) for _ in range(ranked)]
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):

@@ -28,7 +28,7 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines import api_keys, ledger, promotions, runs
+from consensus.machines import api_keys, ledger, promotions, rounds, runs
 from consensus.machines.values import Refusal, refuse
 
 FIRST = 2  # the first released format; format 1 used entry indexes as versions
@@ -40,6 +40,8 @@ SINCE: dict[type, int] = {
     **dict.fromkeys(runs.COMMANDS, 4),
     **dict.fromkeys(api_keys.COMMANDS, 4),
     **dict.fromkeys(promotions.COMMANDS, 4),
+    rounds.OpenRankedRound: 5,
+    rounds.ShowRanking: 5,
 }
 
 #: The newest format that this release supports.

@@ -15,7 +15,7 @@ At most MAX_ROUNDS rounds are retained, evicting the oldest. Each validator cont
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Literal, TypeAlias
+from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
@@ -23,8 +23,9 @@ from consensus.bft.certificate import Verify, proves
 from consensus.bft.messages import Certificate, digest_of
 from consensus.bft.quorum import Round
 from consensus.machines.values import MAX_NAME_LENGTH, Refusal, RefusedByRule, check_text, refuse
-from consensus.selection.agreement import PROOF_FORMAT, Proof, Rules, agreement_error, candidate_error
+from consensus.selection.agreement import PROOF_FORMAT, VECTOR_FORMAT, Proof, Rules, agreement_error, candidate_error
 from consensus.selection.candidates import MAX_CANDIDATES_PER_NODE, Candidate, Merged, merge, set_digest
+from consensus.selection.ranking import Ranking
 from consensus.selection.scores import Commitment, Reveal, reveal_error
 
 MAX_ROUNDS = 8
@@ -46,6 +47,10 @@ class OpenRound(msgspec.Struct, array_like=True, frozen=True, tag="round.open"):
     mesh_id: str
     validators: dict[str, bytes]
     rules: Rules
+
+
+class OpenRankedRound(OpenRound, array_like=True, frozen=True, tag="round.open_ranked"):
+    """Open a round whose validators rank sequences, instead of scoring single candidates."""
 
 
 class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
@@ -76,6 +81,12 @@ class Show(msgspec.Struct, array_like=True, frozen=True, tag="round.show"):
     reveal: Reveal
 
 
+class ShowRanking(Show, array_like=True, frozen=True, tag="round.show_ranking"):
+    """The command by which a validator reveals its ranking."""
+
+    reveal: Ranking
+
+
 class Proceed(msgspec.Struct, array_like=True, frozen=True, tag="round.proceed"):
     """End `phase` without waiting for the remaining validators. Needs a quorum; a no-op if the phase is over."""
 
@@ -91,7 +102,7 @@ class Settle(msgspec.Struct, array_like=True, frozen=True, tag="round.settle"):
     certificate: Certificate
 
 
-Command: TypeAlias = OpenRound | Submit | Commit | Show | Proceed | Settle
+Command: TypeAlias = OpenRound | OpenRankedRound | Submit | Commit | Show | ShowRanking | Proceed | Settle
 
 
 class RoundAt(msgspec.Struct, array_like=True, frozen=True, tag="round"):
@@ -112,6 +123,8 @@ class RoundChange(msgspec.Struct, array_like=True, frozen=True):
 
 class RoundState(msgspec.Struct, array_like=True, frozen=True):
     """The replicated state of one round. Tuples are in log order."""
+
+    format: ClassVar[int] = VECTOR_FORMAT  # of its proof
 
     id: str
     mesh_id: str
@@ -162,16 +175,22 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
         def error_of(reveal: Reveal) -> str | None:
             return reveal_error(reveal, promised.get(reveal.node_id), about, len(merged), the_round, verify)
 
-        return agreement_error(value, merged, the_round, self.rules, error_of)
+        return agreement_error(value, merged, the_round, self.rules, error_of, self.format)
 
     def proof(self) -> Proof | None:
         """Return the publicly verifiable proof of the decision, or None if undecided."""
         if self.certificate is None:
             return None
         validators = dict(self.validators)
-        return Proof(
-            self.mesh_id, self.name, validators, self.candidates, self.value, self.certificate, format=PROOF_FORMAT
-        )
+        return Proof(self.mesh_id, self.name, validators, self.candidates, self.value, self.certificate, self.format)
+
+
+class RankedRoundState(RoundState, array_like=True, frozen=True):
+    """The state of a round that `OpenRankedRound` has opened."""
+
+    format: ClassVar[int] = PROOF_FORMAT
+
+    reveals: tuple[Ranking, ...] = ()
 
 
 def candidates_each(validators: int) -> int:
@@ -198,7 +217,7 @@ class Rounds:
 
     def restore(self, rounds: Iterable[RoundState]) -> None:
         """Replace all rounds."""
-        self._by_id = {one.id: one for one in rounds}
+        self._by_id = {one.id: one for one in sorted(rounds, key=lambda one: one.opened)}
 
     def check(self, command: Command) -> Refusal | None:
         """Return the rejection that the command would get in the current state, or None."""
@@ -257,7 +276,8 @@ class Rounds:
         known = self._by_id.get(command.id)
         if known is None:
             ordered = dict(sorted(command.validators.items()))
-            return RoundState(command.id, command.mesh_id, ordered, command.rules, index)
+            kind = RankedRoundState if isinstance(command, OpenRankedRound) else RoundState
+            return kind(command.id, command.mesh_id, ordered, command.rules, index)
         if (known.mesh_id, known.validators, known.rules) != (command.mesh_id, command.validators, command.rules):
             raise refuse(
                 command.id, "conflict", "a round with this id already exists with different validators or rules"
@@ -306,6 +326,8 @@ def _show(state: RoundState, reveal: Reveal, verify: Verify) -> RoundState:
     if known:
         return _repeated(state, known, [reveal])
     _expect(state, "reveals", reveal.node_id)
+    if isinstance(reveal, Ranking) != isinstance(state, RankedRoundState):
+        raise refuse(state.id, "reveal", f"the scores are not in the round's format, {state.format}")
     merged = state.merged
     promised = next((one for one in state.commitments if one.node_id == reveal.node_id), None)
     problem = reveal_error(reveal, promised, set_digest(merged), len(merged), state.round, verify)

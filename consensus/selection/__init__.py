@@ -4,8 +4,12 @@
     scores.py       commit-reveal of signed fixed-point score vectors, and their aggregation
     similarity.py   fixed-point similarity of two demos
     choice.py       selects k candidates by quality, diversity and cost, and hashes the result
+    ranking.py      selects the sequence that the validators have scored best
+    agreement.py    the value that they vote on, and its proof
 
-Only integers and bytes are used, so the same inputs in any order give the same demos on every machine. Up to f of n >=
-3f + 1 validators may lie, but cannot move a candidate's quality outside the range of honest scores. Their own
+The same inputs in any order give the same demos on every machine. Up to f of n >= 3f + 1 validators may lie, but their
 candidates are selected only if honest validators score them well.
+
+Proofs of format 3 hold rankings of sequences. Format 2, which a mesh with an earlier release still uses, holds a score
+for each candidate, from which `choice.select` assembles a set.
 """

@@ -16,9 +16,10 @@ from consensus.bft.quorum import Round
 from consensus.nested_msgpack import MALFORMED, decode
 from consensus.selection.candidates import Candidate, Merged, demo_error, merge, set_digest, trace_error
 from consensus.selection.choice import MAX_CHOSEN, Chosen, Weights, result_digest, select
-from consensus.selection.scores import SCALE, Reveal
+from consensus.selection.ranking import Ranking, chosen_in, winner
+from consensus.selection.scores import Reveal
 
-PROOF_FORMAT = 2
+VECTOR_FORMAT, PROOF_FORMAT = 2, 3  # with a score for each candidate, and with rankings of sequences
 
 
 class Rules(msgspec.Struct, array_like=True, frozen=True):
@@ -44,10 +45,16 @@ class Agreement(msgspec.Struct, array_like=True, frozen=True):
     result_digest: bytes
 
 
+class RankedAgreement(Agreement, array_like=True, frozen=True, tag=PROOF_FORMAT):
+    """The value of a round that ranks sequences. Its tag binds the proof's format to the certificate."""
+
+    reveals: tuple[Ranking, ...]
+
+
 class Proof(msgspec.Struct, frozen=True):
     """Everything needed to verify a result offline. In JSON, bytes are base64.
 
-    `format` is PROOF_FORMAT. Format 1 lacked this field, stored digests instead of traces and had no per-node quota.
+    Format 1 lacked the field `format`, stored digests instead of traces and had no per-node quota.
     """
 
     mesh_id: str
@@ -59,7 +66,10 @@ class Proof(msgspec.Struct, frozen=True):
     format: int = 1
 
 
-_decoder = msgspec.msgpack.Decoder(Agreement)
+_decoders: dict[int, msgspec.msgpack.Decoder[Agreement]] = {
+    VECTOR_FORMAT: msgspec.msgpack.Decoder(Agreement),
+    PROOF_FORMAT: msgspec.msgpack.Decoder(RankedAgreement),
+}
 
 
 def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> str | None:
@@ -75,9 +85,11 @@ def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> s
 
 
 def result_of(
-    merged: Sequence[Merged], reveals: Iterable[Reveal], the_round: Round, rules: Rules
+    merged: Sequence[Merged], reveals: Sequence[Reveal], the_round: Round, rules: Rules
 ) -> tuple[Chosen, ...]:
     """Select demos using the revealed scores. Raises ValueError if there are too few vectors."""
+    if rankings := [one.ranked for one in reveals if isinstance(one, Ranking)]:
+        return chosen_in(merged, winner(rankings), rules.weights)
     vectors = {reveal.node_id: reveal.scores for reveal in reveals}
     return select(merged, vectors, the_round.f, rules.k, rules.weights)
 
@@ -86,13 +98,14 @@ def conclude(merged: Sequence[Merged], reveals: Iterable[Reveal], the_round: Rou
     """Compute and encode the value to propose. Raises ValueError if there are too few vectors."""
     ordered = tuple(sorted(reveals, key=lambda reveal: reveal.node_id))
     chosen = result_of(merged, ordered, the_round, rules)
-    return msgspec.msgpack.encode(Agreement(rules, set_digest(merged), ordered, result_digest(chosen)))
+    kind: type[Agreement] = RankedAgreement if any(isinstance(one, Ranking) for one in ordered) else Agreement
+    return msgspec.msgpack.encode(kind(rules, set_digest(merged), ordered, result_digest(chosen)))
 
 
-def read(value: bytes) -> Agreement:
+def read(value: bytes, proof_format: int = VECTOR_FORMAT) -> Agreement:
     """Decode a decided value. Raises ValueError if it is malformed."""
     try:
-        return decode(_decoder, value)
+        return decode(_decoders[proof_format], value)
     except MALFORMED:
         raise ValueError("cannot decode the agreement") from None
 
@@ -103,13 +116,14 @@ def agreement_error(
     the_round: Round,
     rules: Rules | None,
     reveal_error: Callable[[Reveal], str | None],
+    proof_format: int = VECTOR_FORMAT,
 ) -> str | None:
     """Return a one-line reason why the value does not follow from these candidates, or None.
 
     `rules` are the round's rules, or None to use those in the value. `reveal_error(reveal)` validates a score vector.
     """
     try:
-        agreement = read(value)
+        agreement = read(value, proof_format)
     except ValueError as error:
         return str(error)
     if msgspec.msgpack.encode(agreement) != value:
@@ -138,8 +152,8 @@ def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
     The proof does not show that all commitments preceded the reveals. That was checked by the signers, of which at
     least f + 1 are honest.
     """
-    if proof.format != PROOF_FORMAT:
-        raise ValueError(f"the proof has format {proof.format}, but only format {PROOF_FORMAT} is supported")
+    if proof.format not in _decoders:
+        raise ValueError(f"the proof has format {proof.format}, but only formats 2 and 3 are supported")
     if not proof.validators:
         raise ValueError("a round needs at least one validator")
     the_round = Round(proof.mesh_id, proof.round_id, proof.validators)
@@ -152,13 +166,13 @@ def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
         key = the_round.validators.get(reveal.node_id)
         if key is None or not verify(key, reveal.signature, reveal.signed_bytes(the_round)):
             return f"the signature of {reveal.node_id} is invalid"
-        if reveal.candidates_digest != set_digest(merged) or len(reveal.scores) != len(merged):
+        if reveal.candidates_digest != set_digest(merged):
             return "the scores refer to other candidates"
-        return None if all(0 <= score <= SCALE for score in reveal.scores) else f"a score lies outside 0 to {SCALE}"
+        return reveal.error(len(merged))
 
-    if (problem := agreement_error(proof.value, merged, the_round, None, error_of)) is not None:
+    if (problem := agreement_error(proof.value, merged, the_round, None, error_of, proof.format)) is not None:
         raise ValueError(problem)
     if not proves(proof.certificate, digest_of(proof.value), the_round, verify):
         raise ValueError("the certificate does not prove this value")
-    agreement = read(proof.value)
+    agreement = read(proof.value, proof.format)
     return result_of(merged, agreement.reveals, the_round, agreement.rules)

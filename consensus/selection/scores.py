@@ -50,6 +50,12 @@ class Reveal(msgspec.Struct, array_like=True, frozen=True):
         """Return the bytes that the signature covers."""
         return b"meshnode.reveal.1\0" + self._content(the_round)
 
+    def error(self, size: int) -> str | None:
+        """Return a one-line reason why this is no score vector for `size` candidates, or None."""
+        if len(self.scores) != size:
+            return "the scores refer to other candidates"
+        return None if all(0 <= score <= SCALE for score in self.scores) else f"a score lies outside 0 to {SCALE}"
+
     def _content(self, the_round: Round) -> bytes:
         return msgspec.msgpack.encode(
             [the_round.digest, self.node_id, self.candidates_digest, list(self.scores), self.salt]
@@ -70,10 +76,10 @@ def reveal_error(
         return f"{reveal.node_id} is not a validator of this round"
     if commitment is None or commitment.node_id != reveal.node_id:
         return f"{reveal.node_id} has made no commitment"
-    if reveal.candidates_digest != candidates_digest or len(reveal.scores) != size:
+    if reveal.candidates_digest != candidates_digest:
         return "the scores refer to other candidates"
-    if any(not 0 <= score <= SCALE for score in reveal.scores):
-        return f"a score lies outside 0 to {SCALE}"
+    if (problem := reveal.error(size)) is not None:
+        return problem
     if len(reveal.salt) != SALT_BYTES:
         return f"the salt has {len(reveal.salt)} bytes, not {SALT_BYTES}"
     if reveal.commitment_hash(the_round) != commitment.hash:

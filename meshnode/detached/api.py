@@ -39,6 +39,9 @@ from meshnode.evaluation.spending import spent_by_run, spent_on
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import budget_limit
+from meshnode.optimization.demos import Selection
+from meshnode.optimization.demos.request import KIND as SELECTION
+from meshnode.optimization.demos.request import DetachedSelectOptions
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult, best_state
@@ -64,7 +67,7 @@ class DetachedRuns:
         self._uploads = Uploads(mesh)
         self.store = LocalStore()
         self._kinds: dict[str, tuple[Execute, type[RunHandle]]] = {}
-        for kind in (EVALUATION, OPTIMIZATION):
+        for kind in (EVALUATION, OPTIMIZATION, SELECTION):
             self.register(kind, partial(execute, mesh, engine), RunHandle)
         self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
         self.follow_up = RunFollowUp(mesh, self.store, self.ownership)
@@ -84,12 +87,16 @@ class DetachedRuns:
         """Submit an optimization, as `evaluate` does."""
         return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMIZATION)
 
+    async def select_demos(self, program: str, train: Examples, **options: Unpack[DetachedSelectOptions]) -> RunHandle:
+        """Submit a demo selection, as `evaluate` does."""
+        return await self.submitted(await self.submitter.select_demos(program, train, options), SELECTION)
+
     async def ship(
         self, shipment: Shipment, kind: str, program: str, examples: Examples, options: Mapping[str, Any]
     ) -> RunHandle:
-        """Submit an evaluation or an optimization that brings its own code; see `scan_shipment`."""
+        """Submit a run that brings its own code; see `scan_shipment`."""
         submitter = self.submitter.shipping(shipment, program)
-        submit = submitter.evaluate if kind == EVALUATION else submitter.optimize
+        submit = {EVALUATION: submitter.evaluate, SELECTION: submitter.select_demos}.get(kind, submitter.optimize)
         with self._uploads.offering(shipment):
             return await self.submitted(await submit(program, examples, options), kind)
 
@@ -188,8 +195,8 @@ class RunHandle:
 
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
-    ) -> EvaluationResult | OptimizationResult:
-        """Wait for the run to end, and return the same result as `Node.evaluate` or `Node.optimize`.
+    ) -> EvaluationResult | OptimizationResult | Selection:
+        """Wait for the run to end, and return the same result as `Node.evaluate`, `Node.optimize` or `Demos.select`.
 
         Raises MeshTimeout, BudgetUsedUp, or MeshError if the run is paused, was cancelled or failed.
         """
@@ -199,6 +206,8 @@ class RunHandle:
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
         if record.spec.kind == OPTIMIZATION:
             return from_json(stored, OptimizationResult)
+        if record.spec.kind == SELECTION:
+            return from_json(stored, Selection)
         result: EvaluationResult = from_json(stored, EvaluationResult)
         return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
 
@@ -226,7 +235,7 @@ class RunHandle:
 
         if (
             trial is None
-            and self._record().spec.kind == OPTIMIZATION
+            and self._record().spec.kind in (OPTIMIZATION, SELECTION)
             and (run := (await self._read("history", -1)).run)
         ):
             trial = best_trial(run)

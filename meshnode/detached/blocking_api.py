@@ -9,6 +9,8 @@ from meshnode.detached.api import DetachedRuns, RunHandle, RunStatus
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.results import EvaluationResult
+from meshnode.optimization.demos import Selection
+from meshnode.optimization.demos.request import DetachedSelectOptions
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult
 from meshnode.state.blocking_api import Runner
@@ -32,6 +34,12 @@ class BlockingDetachedRuns:
     ) -> BlockingRunHandle:
         """Submit an optimization, and return once it is durable."""
         return BlockingRunHandle(self._run, self._run(self._runs.optimize(program, examples, **options)))
+
+    def select_demos(
+        self, program: str, train: Examples, **options: Unpack[DetachedSelectOptions]
+    ) -> BlockingRunHandle:
+        """Submit a demo selection, and return once it is durable."""
+        return BlockingRunHandle(self._run, self._run(self._runs.select_demos(program, train, **options)))
 
     def get(self, run: str) -> BlockingRunHandle:
         """Return the handle for an id, a name or "last"."""
@@ -59,8 +67,8 @@ class BlockingRunHandle:
 
     def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
-    ) -> EvaluationResult | OptimizationResult:
-        """Wait for the run to end, and return the same result as `evaluate` or `optimize`."""
+    ) -> EvaluationResult | OptimizationResult | Selection:
+        """Wait for the run to end, and return the same result as an attached one."""
         return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
 
     def best(self) -> BestState | None:

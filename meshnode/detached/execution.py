@@ -18,9 +18,14 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import SHIPS_CODE
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.mesh import Mesh
+from meshnode.optimization.demos import Demos, RoundProgress, Selection
+from meshnode.optimization.demos.progress import plain
+from meshnode.optimization.demos.request import KIND as SELECTION
+from meshnode.optimization.demos.selection_run import summary_of
 from meshnode.optimization.history import storable
 from meshnode.optimization.reserve import detached_budget
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
@@ -32,6 +37,7 @@ from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State
 T = TypeVar("T")
 
 BATCH_BYTES = 4 << 20
+SEARCH_PERCENT = 90  # of a demo selection; the rest is its test
 
 
 class Engine(Protocol):
@@ -45,6 +51,11 @@ class Engine(Protocol):
     @property
     def variables(self) -> Variables:
         """The node's shared variables."""
+        ...
+
+    @property
+    def demos(self) -> Demos:
+        """See `Node.demos`."""
         ...
 
     @property
@@ -71,26 +82,43 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
 
     options = inputs.decode_options((await writer.store.read(run_id, "parts", inputs.OPTIONS - 1)).parts[0])
     runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
-    options |= {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}
+    resuming = {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}
     settings = (await writer.store.call(lambda store: store.load_run(run_id))).settings
     if CODE in settings:
         stored_code.set(replace(msgspec.convert(settings[CODE], RunCode), run=run_id))  # for this run's task only
     if options.pop(SHIPS_CODE, False) and not can_run_code(mesh.me, options.get("tags", {})):
-        options["distributed"] = True
-    result: EvaluationResult | OptimizationResult
+        resuming["distributed"] = True
+    result: EvaluationResult | OptimizationResult | Selection
     try:
         if spec.kind == EVALUATION:
             options |= {"total": spec.total, "keep_results": False, "retry_failed": record.retry_failed}
-            result = await engine.evaluate(spec.program, examples, **options)
+            result = await engine.evaluate(spec.program, examples, **options | resuming)
+        elif spec.kind == SELECTION:
+            result = await _select(engine, spec.program, examples, options | {"run": run_id, "store": runs}, live)
         else:
             detached_budget.set(record.budget)
-            result = await engine.optimize(spec.program, examples, **options)
+            result = await engine.optimize(spec.program, examples, **options | resuming)
             result = replace(result, trials=storable(result.trials))
     finally:
         runs.close()
-    if record.epoch > 1:  # the engine timed only this owner's part
+    if record.epoch > 1 and not isinstance(result, Selection):  # the engine timed only this owner's part
         result = replace(result, seconds=max(result.seconds, time.time() - spec.created_ms / 1000))
     await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))
+
+
+async def _select(
+    engine: Engine, program: str, examples: Examples, options: dict[str, Any], live: LiveProgress
+) -> Selection:
+    """Select demos, and report the progress in percent."""
+
+    def on_progress(progress: RoundProgress) -> None:
+        live.details = {"round": plain(progress), "waiting": None if progress.phase == "local" else progress.reason}
+        live.done = max(live.done, SEARCH_PERCENT * progress.scored // max(1, progress.candidates))
+
+    chosen = await engine.demos.select(program, examples, on_progress=on_progress, **options)
+    live.done, live.score = 100, summary_of(chosen)["score"]
+    live.details = {"caveats": f"selected without a vote: {chosen.reason}" if chosen.reason else chosen.warning}
+    return chosen
 
 
 class _ReplicatedRun:

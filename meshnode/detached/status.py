@@ -14,7 +14,7 @@ from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh
 
 POLL_S = 2.0
-UNITS = {"evaluation": "rows", "optimisation": "trials"}
+UNITS = {"evaluation": "rows", "optimisation": "trials", "selection": "percent"}
 
 
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import DetachedEvaluateOptions, DetachedOptions, validated
-from meshnode.evaluation.pinning import Pins
+from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.request import PreparedRun, evaluation_request
 from meshnode.evaluation.request import prepare as prepare_evaluation
 from meshnode.evaluation.run_writer import user_at_host
@@ -37,6 +37,10 @@ from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
 from meshnode.mesh import Mesh
 from meshnode.optimization.base_state import default_base
+from meshnode.optimization.demos.coordinator import outdated
+from meshnode.optimization.demos.request import KIND as SELECTION
+from meshnode.optimization.demos.request import DetachedSelectOptions, selection_request
+from meshnode.optimization.demos.request import prepare as prepare_selection
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.request import MAX_TRIALS, optimization_request
 from meshnode.optimization.request import prepare as prepare_optimization
@@ -104,6 +108,21 @@ class Submitter:
         pins = Pins(self._mesh, self._engine.variables)
         search = await prepare_optimization(self._mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)
         return await self._submit(search.run, settings, request.budget_usd, stored, examples)
+
+    async def select_demos(self, program: str, train: Examples, given: Mapping[str, Any]) -> str:
+        """Submit a demo selection, as `evaluate` does."""
+        if older := outdated(self._mesh.members()):
+            raise InvalidInput(f"{older[0].name} could not take a detached selection over; upgrade it, or run attached")
+        options, settings = _split_options(DetachedSelectOptions, given, budget_means="budget_usd")
+        del options["pin_variables"]
+        options |= {"threshold": given["threshold"]} if "threshold" in given else {}  # None is not its default
+        request = selection_request(program, options)
+        stored = _encode(options | {"state": request.state, "weights": to_builtins(request.weights)})
+        await self._check_program(program, request.metric, request.state or b'{"demos":[]}', request.tags)
+        examples = [unpack(pack(dict(example))) for example in await read_all(train)]
+        prepared = await prepare_selection(self._mesh, program, examples, request)
+        settings[PINNED] = await Pins(self._mesh, self._engine.variables).variables()
+        return await self._submit(prepared, settings, request.budget_usd, stored, examples)
 
     def _search_version(self, options: Mapping[str, Any]) -> int:
         """Return the newest `Space.version` that every node can take over. Raises InvalidInput."""
@@ -200,9 +219,8 @@ class Submitter:
 
         name, created_ms = settings.get(NAME, ""), int(run.created * 1000)
         spec = RunSpec(run.kind, prepared.program, settings["metric"], 0, name, created_ms, settings["by"])
-        await self.commit(
-            run, spec, budget_usd, deltas(), total=lambda: settings.get(MAX_TRIALS, count), webhook=webhook
-        )
+        steps = 100 if run.kind == SELECTION else settings.get(MAX_TRIALS)
+        await self.commit(run, spec, budget_usd, deltas(), total=lambda: steps or count, webhook=webhook)
         return run.run_id
 
     async def _check_format(self) -> None:

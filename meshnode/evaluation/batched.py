@@ -86,7 +86,9 @@ class BatchedEvaluation:
             on_row=lambda row: rows.append(self._compact(replace(row, index=missing[row.index]))),
             on_progress=on_progress,
             local=self._settings.local,
-            run=_Unsaved() if self._run is None else _BatchJournal(self._run, self._trial, missing, self._to_retry),
+            run=UnsavedJournal()
+            if self._run is None
+            else _BatchJournal(self._run, self._trial, missing, self._to_retry),
         )
         try:
             await evaluation.run()
@@ -109,7 +111,7 @@ class BatchedEvaluation:
             for position, index in enumerate(indexes)
         ]
         settings = replace(self._settings, retry_failed=False)
-        result = await Evaluation(self._mesh, self._program, examples, settings, run=_Unsaved(stored)).run()
+        result = await Evaluation(self._mesh, self._program, examples, settings, run=UnsavedJournal(stored)).run()
         return replace(
             result,
             results=[self.rows[index] for index in indexes] if settings.keep_results else [],
@@ -139,7 +141,7 @@ def _costs_of(rows: Sequence[Row]) -> dict[int, float]:
     return {index: sum(filter(None, each)) for index, each in costs.items() if None not in each}
 
 
-class _Unsaved:
+class UnsavedJournal:
     """A journal that stores nothing. Workers report a row's model usage only to an evaluation with a journal."""
 
     run_id = ""
@@ -148,15 +150,17 @@ class _Unsaved:
         self._rows = rows
 
     async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
+        """Yield the given rows."""
         for row in self._rows:
             yield row
 
     def add(self, row: Row, digest: bytes, written: Written) -> None:
+        """Acknowledge a row."""
         del row, digest
         written(None)
 
     async def close(self, result: EvaluationResult | None) -> None:
-        pass
+        """Do nothing."""
 
 
 class _BatchJournal(RunJournal):

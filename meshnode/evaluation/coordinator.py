@@ -313,7 +313,7 @@ class Evaluation:
                     packed = pack(dict(fields), name=f"example {index}")
                 room = (room or await self._wait_for_room()) - 1
                 self._admitted += 1
-                pending = PendingExample(example, packed, options, self._settings.state)
+                pending = PendingExample(example, packed, options, self.state_for(index))
                 if earlier is not None and finished is not None and finished[0].index == index:
                     if finished[1] != digest_of(packed):
                         raise InvalidInput(
@@ -335,6 +335,11 @@ class Evaluation:
         self._total = self._admitted
         self._read_all = True
         self._advance()
+
+    def state_for(self, index: int) -> bytes | None:
+        """Return the program's state for an example."""
+        del index
+        return self._settings.state
 
     async def _wait_for_room(self) -> int:
         """Return how many examples may be admitted, once there is room for any."""

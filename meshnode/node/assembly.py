@@ -37,6 +37,7 @@ from meshnode.node.job_site import job_site
 from meshnode.node.listeners import Profile
 from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
+from meshnode.optimization.demos.select import RunScope
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.workers.ecosystems.service import Ecosystems
 
@@ -45,9 +46,12 @@ if TYPE_CHECKING:
 
 
 class Assembly:
-    """Builds a full node. http: None if it serves no HTTP. engine: executes detached runs."""
+    """Builds a full node. http: None if it serves no HTTP. engine: executes detached runs. run_scope: see `Demos`."""
 
-    def __init__(self, core: CoreAssembly, app: App | None, http: NodeHttp | None, engine: Engine) -> None:
+    def __init__(
+        self, core: CoreAssembly, app: App | None, http: NodeHttp | None, engine: Engine, run_scope: RunScope
+    ) -> None:
+        self.run_scope = run_scope
         self.core, self.app, self.http, self.engine = core, app, http, engine
         self.config, self.identity, self.mesh = core.config, core.identity, core.mesh
         self.dispatch, self.spans, self.stack = core.dispatch, core.spans, core.stack
@@ -71,6 +75,7 @@ class Assembly:
             mesh_id=lambda: membership.mesh_id or "",
             data_dir=config.data_dir,
             weights_in=lambda: core.home.state,
+            scope=self.run_scope,
         )
         demos.serve()
         Backups(self.mesh, lambda: membership.mesh_id or "", config.data_dir).serve()

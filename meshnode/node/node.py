@@ -5,8 +5,9 @@ Decision logic belongs in the components, not here.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+import os
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from meshnode.core.host import file_descriptors
 from meshnode.core.host.node_registry import node_token
 from meshnode.core.logs import restore_logs
 from meshnode.core.node_identity import Identity
+from meshnode.core.task_context import scored_run
 from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import within
 from meshnode.errors import Closed, InvalidInput
@@ -27,6 +29,7 @@ from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.variant_race import race_variants
+from meshnode.jobs.workspace import JOB_VARIABLE
 from meshnode.mesh import Mesh
 from meshnode.node.assembly import Assembly
 from meshnode.node.components import NodeComponents
@@ -89,7 +92,7 @@ class Node(CoreNode):
     async def _assemble(self, core: CoreAssembly) -> None:
         if self.app is None and self._location is not None:
             await self._load_app(self._location)
-        self._parts = await Assembly(core, self.app, self._http, self).make()
+        self._parts = await Assembly(core, self.app, self._http, self, self._selection_scope).make()
         MeshRuns(self, "peer").serve()
         self.active_evaluations.publish(self.mesh.live)
         if self._parts.http_listener is not None and self._http is not None:
@@ -261,6 +264,19 @@ class Node(CoreNode):
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
         return await with_defaults(MeshRuns(self, "local"), task_timeout(self.app, self.config, str(program)), given)
+
+    @asynccontextmanager
+    async def _selection_scope(
+        self, program: str, given: Mapping[str, Any]
+    ) -> AsyncIterator[tuple[Mesh, Mapping[str, Any]]]:
+        options = await self._completed(program, {**given, "runs": given.get("store")})
+        del options["runs"]  # a selection's argument of that name is a number
+        payer = scored_run.set(os.environ.get(JOB_VARIABLE) or scored_run.get())
+        try:
+            with self._run_scope("select", program):
+                yield await self._mesh_for_run(program), options
+        finally:
+            scored_run.reset(payer)
 
     @contextmanager
     def _run_scope(self, operation: str, program: str) -> Iterator[None]:

@@ -99,11 +99,6 @@ def label_field(examples: Sequence[Example]) -> str | None:
     return min(classes, key=lambda name: (name not in ("answer", "label"), -classes[name], str(name)), default=None)
 
 
-def word_vectors(examples: Sequence[Example]) -> list[_Vector]:
-    """Return each example's TF-IDF vector over all its fields. The vectors have equal lengths."""
-    return list(_vectors({index: _words(example, None) for index, example in enumerate(examples)}).values())
-
-
 def _words(example: Example, label: str | None) -> set[str]:
     texts = (value for name, value in example.items() if name != label and isinstance(value, str | list | dict))
     return {word for text in texts for word in _WORD.findall(str(text)[:MAX_CHARS].lower())}

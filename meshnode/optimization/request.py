@@ -223,10 +223,18 @@ async def prepare(
             async with asyncio.timeout(check_s):
                 await check_reflection(mesh, program, space, request, strategy.reflection_model)
     max_trials = request.max_trials
-    identity = {**_resume_settings(request, space), "examples": _digest(scored), "train": _digest(training)}
+    identity = {
+        **_resume_settings(request, space),
+        "examples": examples_digest(scored),
+        "train": examples_digest(training),
+    }
     if version > 1:
         # An earlier release would replay other candidates. The suffix makes it refuse the run.
-        identity |= {"examples": f"{identity['examples']} v{version}", "race": request.race, "test": _digest(test)}
+        identity |= {
+            "examples": f"{identity['examples']} v{version}",
+            "race": request.race,
+            "test": examples_digest(test),
+        }
         if (size := size_of(space)) is not None and is_built_in:
             strategy = _without_repeats(strategy, space, request)
             if max_trials <= size <= MAX_FIELD and request.run is None:
@@ -374,7 +382,8 @@ def _resume_settings(request: OptimizationRequest, space: Space) -> dict[str, An
     }
 
 
-def _digest(examples: Sequence[Mapping[str, Any]]) -> str:
+def examples_digest(examples: Sequence[Mapping[str, Any]]) -> str:
+    """Return the number and the hash of examples, which a resumed run must repeat."""
     running = hashlib.sha256()
     for index, example in enumerate(examples):
         running.update(pack(dict(example), name=f"example {index}"))

@@ -1,4 +1,4 @@
-"""Builds an app's programs, once per state, and adapts their call signatures.
+"""Builds an app's programs, applies their states, and adapts their call signatures.
 
 Each call gets a fresh copy, so no data leaks between callers. See `meshnode.programs.app` for how programs take a
 state.
@@ -73,7 +73,7 @@ class Programs:
         self._declared: dict[str, _Declared] = {}  # the builders of the cached programs
         self._reached: dict[str, ReferencedGlobals] = {}  # notebooks only: the globals used at build time
         self._building: dict[tuple[str, bytes | None], threading.Lock] = {}
-        self._modules: dict[str, Any] = {}  # base instances of programs with `with_state`
+        self._modules: dict[str, Any] = {}  # instances that serve every state
         self._lock = threading.Lock()
 
     def built(self, name: str, state: bytes | None) -> Program | None:
@@ -93,7 +93,9 @@ class Programs:
         """
         key = name, state
         with self._lock:
-            build_lock = self._building.setdefault(key, threading.Lock())
+            # Until the builder has run once, it is unknown whether other states can share its result.
+            lock_key = key if name in self._declared else (name, None)
+            build_lock = self._building.setdefault(lock_key, threading.Lock())
         with build_lock:
             program = self.built(name, state)
             if program is not None:
@@ -114,7 +116,7 @@ class Programs:
                         self._built.popitem(last=False)
             finally:
                 with self._lock:
-                    self._building.pop(key, None)
+                    self._building.pop(lock_key, None)
             return program
 
     def describe(self, name: str, state: bytes | None, with_prompt: bool = False) -> dict[str, Any]:
@@ -153,14 +155,18 @@ def _reached_by(declared: _Declared) -> ReferencedGlobals:
 def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | None = None) -> Program:
     """Call a program's builder and load its state.
 
-    `modules` caches programs that have `with_state`, by name, so that another state needs no rebuild.
+    `modules` caches the builders' results by name, if they can serve another state too.
     """
     builder = app.programs.get(name)
     if builder is None:
         known = ", ".join(sorted(app.programs)) or "none"
         raise UnknownMethod(f"no program {name!r}; available: {known}")
     try:
-        instance = modules.get(name) if modules is not None and state is not None else None
+        instance = modules.get(name) if modules is not None else None
+        if state is None and hasattr(instance, "with_state"):
+            instance = None  # it would be called itself, instead of a copy
+        if isinstance(instance, Built):
+            instance = instance.fresh()
         if instance is None:
             instance = builder()
             if inspect.isawaitable(instance):
@@ -168,8 +174,10 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
                     instance.close()
                 raise AppError("its builder is async; use a regular function (the program it returns may be async)")
             instance = _adapt_module(instance, app, name)
-            if modules is not None and hasattr(instance, "with_state"):
+            if modules is not None and _serves_every_state(instance):
                 modules[name] = instance
+            elif modules is not None and name not in modules:
+                modules[name] = _original(instance, builder.__module__)
         copies = hasattr(instance, "with_state")
         if copies and state is not None:
             instance = instance.with_state(state)  # the program parses and validates the bytes itself
@@ -237,6 +245,21 @@ def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] 
     raise AppError(
         f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`", reason=Reason.TAKES_NO_STATE
     )
+
+
+def _serves_every_state(instance: Any) -> bool:
+    return hasattr(instance, "with_state") or (_takes_state(instance) and not hasattr(instance, "load_state"))
+
+
+def _original(instance: Any, package: str) -> Built | None:
+    """Return the source of independent copies of a program with `load_state`, or None if one could change another."""
+    if not hasattr(type(instance), "load_state"):
+        return None
+    methods = (one for kind in type(instance).__mro__ for one in vars(kind).values() if inspect.isfunction(one))
+    if any(name != "__class__" for one in methods for name in one.__code__.co_freevars):
+        return None  # its class reads the builder's variables, which are not copied
+    built = Built(instance, package=package)
+    return None if built.shares_objects or built.is_changeless else built
 
 
 def _takes_state(instance: Any) -> bool:

@@ -1,4 +1,4 @@
-"""A demo selection proof of the first release still verifies. Later releases write the same format."""
+"""A demo selection proof of the first release still verifies. Releases up to 0.4 write the same format."""
 
 import msgspec
 

@@ -31,9 +31,14 @@ def mesh_options(command: C) -> C:
     return click.option("--node", metavar="NAME|HOST:HTTPPORT|URL", callback=_record, help=_NODE_HELP)(command)
 
 
+def app_option(description: str) -> Callable[[C], C]:
+    """Add --app to a command that has `mesh_options`."""
+    return _option("--app", metavar="MODULE:ATTR", help=description)
+
+
 def app_options(description: str) -> Callable[[C], C]:
     """Add --app and --no-mesh to a command that has `mesh_options`."""
-    return lambda command: _option("--app", metavar="MODULE:ATTR", help=description)(no_mesh_option("--app")(command))
+    return lambda command: app_option(description)(no_mesh_option("--app")(command))
 
 
 def check_app_flags(connection: MeshConnection) -> None:

@@ -30,6 +30,7 @@ from meshnode.evaluation.results import EvaluationResult, Progress, row_with_its
 from meshnode.evaluation.table_export import plain
 from meshnode.evaluation.variant_race import RaceProgress
 from meshnode.node import Node
+from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
 from meshnode.programs.app import load_app
@@ -142,8 +143,9 @@ class InProcessProgramClient(ProgramClient):
     def submit(self, program: str, examples: Examples, options: dict[str, Any]) -> dict[str, Any]:
         """Submit a run. With an app, it brings the current folder if any host accepts that."""
         config, app, load_error = self.config, self.config.app, None
-        search = options.pop("optimize", None)
-        options = {**(search or {}), **options}
+        search, selection = options.pop("optimize", None), options.pop("select", None)
+        kind = SELECTION if selection is not None else EVALUATION if search is None else OPTIMIZATION
+        options = {**(search or selection or {}), **options}
 
         async def submit(node: Node) -> dict[str, Any]:
             hosts = [one for one in node.members() if one.state == "alive"]
@@ -152,14 +154,14 @@ class InProcessProgramClient(ProgramClient):
                 declared = None if node.app is None else node.app.time_limits.get(program)
                 if declared is not None and options.get("task_timeout_s") is None:
                     options["task_timeout_s"] = declared.timeout_s
-                kind = EVALUATION if search is None else OPTIMIZATION
                 handle = await node.detached.ship(shipment, kind, program, examples, options)
             else:
                 if load_error is not None:
                     raise load_error
                 if app is not None:
                     print_status("warning: no host has --accept-apps, so the run uses the nodes' app, not your files")
-                start = node.detached.evaluate if search is None else node.detached.optimize
+                runs = node.detached
+                start = runs.select_demos if kind == SELECTION else runs.evaluate if search is None else runs.optimize
                 handle = await start(program, examples, **options)
             return msgspec.structs.asdict(await handle.progress())
 

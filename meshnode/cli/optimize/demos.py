@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import json
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,12 +10,14 @@ import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, precheck_files
 from meshnode.cli.common.file_options import FILE
-from meshnode.cli.common.options import json_option
-from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
-from meshnode.cli.connection.flags import mesh_options
-from meshnode.cli.connection.http_client import get, post_for_lines
+from meshnode.cli.common.options import budget_option, json_option
+from meshnode.cli.common.output import print_json, print_line, print_status, reserve_stdout
+from meshnode.cli.connection.flags import app_option, check_app_flags, mesh_options
+from meshnode.cli.connection.http_client import get, post, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.terminal_escaping import visible
+from meshnode.cli.optimize.selection_report import print_selection, report_selection, round_view
+from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
+from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 
 if TYPE_CHECKING:
@@ -38,36 +37,51 @@ def demos() -> None:
 @columns_option
 @click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
 @click.option("--metric", default="exact", help="The metric that scores predictions [exact].")
+@click.option("--deadline", "deadline_s", metavar="S", type=float, help="The time limit in seconds [none].")
+@budget_option(description="Pause once the selection has spent this much on models.")
+@click.option("--random-seed", "seed", metavar="N", type=int, help="The seed of all random choices [0].")
 @click.option(
-    "--deadline", "deadline_s", metavar="S", type=float, help="The time limit in seconds [enough for all runs]."
+    "--test-share",
+    metavar="F",
+    type=click.FloatRange(0, 0.5, max_open=True),
+    help="Set this share of DATA aside for the held-out score; 0 for none [0.25].",
 )
+@click.option("--resume", "run", metavar="RUN", help="Resume a selection that was stopped.")
 @click.option("--out", type=FILE, help="Write the demos and their proof to this file, which works as --state.")
 @click.option("--dry-run", is_flag=True, help="Only estimate the number of program runs.")
+@detach_options
+@app_option("Take this folder to the hosts, and run this app there. The selection then survives any one host.")
 @mesh_options
 @json_option
 def select(
     program: str,
     data: tuple[str, ...],
     columns: tuple[str, ...],
-    k: int,
     metric: str,
-    deadline_s: float | None,
     out: Path | None,
     dry_run: bool,
+    detach: bool,
+    notify: str | None,
     node: MeshConnection,
     as_json: bool,
+    **settings: Any,
 ) -> None:
     """Choose demos for a program from examples.
 
     Shows an estimate of the work, then the round's progress. DATA are files, as for `meshnode eval`.
     """
-    from meshnode.cli.common.output_files import check_outputs, write_result
-    from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
+    from meshnode.cli.common.output_files import check_outputs
+    from meshnode.cli.evaluate.clients import program_client
 
+    check_app_flags(node)
+    check_detach(detach, {"--resume": settings["run"], "--out": out}, notify)
+    if node.app is not None and settings["run"] is not None:
+        raise click.BadParameter("cannot be combined with --app; use `meshnode runs resume`", param_hint="--resume")
+    options = {name: value for name, value in settings.items() if value is not None}  # earlier releases know fewer
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
     train = list(given.examples)
-    if estimate := _estimate(program, len(train), k, node):
+    if estimate := _estimate(program, len(train), options, node):
         runs, most = estimate["runs"], estimate["runs_if_scores_vary"]
         print_status(
             f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
@@ -79,25 +93,21 @@ def select(
         if as_json:
             print_json(estimate)
         return
-    body = {"program": program, "train": train, "k": k, "metric": metric}
-    if deadline_s is not None:
-        body["deadline_s"] = deadline_s
-    found: dict[str, Any] = {}
-    with given.in_use(), _live(program) as show:
-        for line in post_for_lines(node, "/demos", body, timeout_s=(deadline_s or MAX_DEADLINE_S) + 10):
-            if "progress" in line:
-                show(line["progress"])
-            else:
-                found = line["result"]
-    if out is not None and found["demos"]:
-        write_result(out, json.dumps({"demos": found["demos"], **(found["proof"] or {})}) + "\n")
-    _print(found, as_json)
-    if warning := found.get("warning"):
-        print_status(f"warning: {warning}")
-    if not found["demos"]:
-        raise MeshError("no demo was selected; check that each example is under 16 KiB, or raise --deadline")
-    if out is not None and found["proof"] is None:
-        print_status(f"{out} has the demos but no proof, because this node selected locally ({found['reason']})")
+    submission = {"metric": metric, "select": options}
+    if detach or node.app is not None:
+        reserve_stdout()
+    if node.app is None and "budget_usd" in options:
+        program_client(node).warn_of_budget_gaps(program)
+    with given.in_use():
+        if detach:
+            client = program_client(node, detach=True)
+            submit_detached(program, train, [submission], node=node, client=client, as_json=as_json, notify=notify)
+            return
+        if node.app is not None:
+            found = _wait(program_client(node, detach=True).submit(program, train, submission), node, as_json)
+        else:
+            found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
+    report_selection(found, out, as_json=as_json)
     if not any(found["scores"]) and given.warning is None:
         print_status(
             f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
@@ -114,7 +124,7 @@ def show(file: Path, as_json: bool) -> None:
 
     Lists the demos, scores, proposers and validators; --json adds the source runs. An invalid proof is rejected.
     """
-    _print(_plain(_load_proof(file)), as_json)
+    print_selection(_plain(_load_proof(file)), as_json=as_json)
 
 
 @demos.command()
@@ -134,40 +144,42 @@ def verify(file: Path) -> None:
     )
 
 
-def _estimate(program: str, examples: int, k: int, node: MeshConnection) -> dict[str, int]:
-    """Return the runs and nodes of a selection; empty if no node has the program."""
-    from meshnode.optimization.demos.estimate import estimated_runs
+def _select_attached(body: dict[str, Any], node: MeshConnection) -> dict[str, Any]:
+    from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 
-    nodes = sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
-    if not nodes or not examples:
-        return {}
-    most = estimated_runs(examples, nodes, k, scores_vary=True)
-    return {"runs": estimated_runs(examples, nodes, k), "runs_if_scores_vary": most, "nodes": nodes}
+    run = None
+    with with_resume_hint(lambda: run), round_view(body["program"]) as show:
+        for line in post_for_lines(node, "/demos", body, timeout_s=body.get("deadline_s", MAX_DEADLINE_S) + 10):
+            if "result" in line:
+                return dict(line["result"])
+            run = line.get("run")
+            show({"round": line["progress"]})
+    raise MeshError("the node stopped before the selection finished; with --detach, another would take it over")
 
 
-@contextmanager
-def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Show progress on stderr: one updating line in a terminal, otherwise one line per phase."""
-    from meshnode.optimization.demos.progress import RoundProgress, describe
-
-    is_terminal = sys.stderr.isatty()
-    before = ""
-
-    def show(progress: dict[str, Any]) -> None:
-        nonlocal before
-        current = RoundProgress(**progress)
-        if is_terminal:
-            sys.stderr.write(f"\r\x1b[K{visible(f'{program}: {describe(current)}')}")
-        elif current.phase != before:
-            print_status(f"{program}: {describe(current)}")
-        sys.stderr.flush()
-        before = current.phase
+def _wait(status: dict[str, Any], node: MeshConnection, as_json: bool) -> dict[str, Any]:
+    """Return the result of a detached selection. Unlike in `runs wait`, Ctrl-C stops its spending."""
+    from meshnode.cli.runs.control import follow_selection
 
     try:
-        yield show
-    finally:
-        if is_terminal and before:
-            sys.stderr.write("\n")
+        return follow_selection(status, node, as_json=as_json)
+    except KeyboardInterrupt:
+        post(node, f"/detached-runs/{status['run']}/pause")
+        print_status(f"paused; continue with `meshnode runs resume {status['run']}`")
+        raise
+
+
+def _estimate(program: str, examples: int, options: dict[str, Any], node: MeshConnection) -> dict[str, int]:
+    """Return the runs and nodes of a selection; empty if no node has the program."""
+    from meshnode.optimization.demos.estimate import TEST_SHARE, estimated_runs
+
+    hosts = get(node, "/members?releases") if node.app is not None else ()
+    nodes = sum(bool(one.get("accepts_apps")) and one["state"] == "alive" for one in hosts)
+    nodes = nodes or sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
+    if not nodes or not examples:
+        return {}
+    runs = partial(estimated_runs, examples, nodes, options["k"], test_share=options.get("test_share", TEST_SHARE))
+    return {"runs": runs(), "runs_if_scores_vary": runs(scores_vary=True), "nodes": nodes}
 
 
 def _load_proof(file: Path) -> Selection:
@@ -192,27 +204,3 @@ def _plain(chosen: Selection) -> dict[str, Any]:
 
     plain: dict[str, Any] = msgspec.to_builtins(chosen)
     return plain
-
-
-def _print(found: dict[str, Any], as_json: bool) -> None:
-    if as_json:
-        print_json(found)
-        return
-    pairs = {"decided": found["decided"], "digest": found["digest"]}
-    if tolerance := found.get("fault_tolerance"):
-        pairs["tolerance"] = tolerance + (
-            "; tolerating a dishonest node needs four nodes" if "crash" in tolerance else ""
-        )
-    if found["reason"]:
-        pairs["reason"] = found["reason"]
-    if found["proof"] is not None:
-        pairs["validators"] = ", ".join(node_id[:12] for node_id in found["proof"]["validators"])
-    print_pairs(pairs)
-    rows = zip(found["scores"], found["proposers"], found["traces"], found["demos"], strict=True)
-    print_table(
-        ("#score", "by", "#steps", "demo"),
-        (
-            (f"{score:.3f}", " ".join(one[:12] for one in by), str(len(trace)), json.dumps(demo, ensure_ascii=False))
-            for score, by, trace, demo in rows
-        ),
-    )

@@ -55,7 +55,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     )
 
 
-def held_out_pairs(held_out: dict[str, Any] | None, best: int) -> dict[str, object]:
+def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the base's {:.2f}") -> dict[str, object]:
     """Return the held-out score and the improvement over the base, for `print_pairs`."""
     from meshnode.cli.runs.rows import format_interval
 
@@ -66,7 +66,7 @@ def held_out_pairs(held_out: dict[str, Any] | None, best: int) -> dict[str, obje
     details += [f"{held_out['failed']} failed"] if held_out["failed"] else []
     low, high = held_out["difference_interval"]
     verdict = "established" if held_out["established"] else "worse than the base" if high < 0 else "not established"
-    difference = f"{held_out['difference']:+.2f} over the base's {held_out['base_score']:.2f}"
+    difference = f"{held_out['difference']:+.2f} over {base.format(held_out['base_score'])}"
     return {
         "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
         "improvement": f"{difference} (95 % interval {low:+.2f} to {high:+.2f}); {verdict}" if best else NO_GAIN,

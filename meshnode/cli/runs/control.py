@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.jobs.output import wait_for_job
 from meshnode.cli.optimize import report as optimize_report
 from meshnode.cli.optimize.report import write_state
+from meshnode.cli.optimize.selection_report import report_selection, round_view
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
 from meshnode.cli.runs.lookup import name_owner
@@ -70,7 +72,7 @@ def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
     "--out",
     metavar="PATH",
     type=FILE,
-    help="Write an optimization's best state to this file, or a job's files into this folder.",
+    help="Write an optimization's best state or selected demos to this file, or a job's files into this folder.",
 )
 @click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
@@ -102,9 +104,14 @@ def wait(
         return
     is_evaluation = found["kind"] == "evaluation"
     if (out if is_evaluation else junit) is not None:
-        problem = f"does not apply to an {found['kind']}; `meshnode runs export` writes the rows"
+        problem = f"does not apply to this {found['kind']}; `meshnode runs export` writes the rows"
         raise click.BadParameter(problem, param_hint="--out" if is_evaluation else "--junit")
     check_outputs({"--out": out, "--junit": junit}, [])
+    if found["kind"] == "selection":
+        report_selection(follow_selection(found, node, as_json=as_json), out, as_json=as_json)
+        if fail_under is not None:
+            evaluate.exit_by_score([get(node, _path(found["run"])) | {"failed": 0, "examples": 1}], fail_under)
+        return
     with EvalRowWriter(None, junit=junit, all_of_them=as_json) as rows:
         result = _follow(found, node, rows.take, partial(_report_unfinished, out=out, as_json=as_json))
         try:
@@ -125,7 +132,12 @@ def wait(
 @mesh_options
 @json_option
 def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
-    """End a detached run, keeping its finished rows."""
+    """End a detached run or a demo selection, keeping its finished rows."""
+    with suppress(MeshError):  # an earlier release, or a problem that the next request reports
+        found = get(node, f"/data/runs/{quote(run, safe='', errors='replace')}/resolve")
+        if not found["detached"] and post(node, "/demos/cancel", {"run": found["run"]})["cancelled"]:
+            (print_json if as_json else print_pairs)({"run": found["run"], "status": "cancelled"})
+            return
     print_run_status(post(node, f"{_detached_path(run, node)}/cancel"), as_json=as_json)
 
 
@@ -252,6 +264,11 @@ def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, o
         print_pairs({"best state": f"{trial}, " + ("write it with --out STATE.json" if out is None else f"in {out}")})
 
 
+def follow_selection(run: dict[str, Any], node: MeshConnection, *, as_json: bool) -> dict[str, Any]:
+    """Show the progress of a detached demo selection, and return its result."""
+    return _follow(run, node, lambda _row: None, partial(_report_unfinished, out=None, as_json=as_json))
+
+
 def _follow(
     run: dict[str, Any],
     node: MeshConnection,
@@ -265,7 +282,7 @@ def _follow(
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None
     best: dict[str, Any] | None = None
-    with (progress_bar if run["kind"] == "evaluation" else live_view)(run["program"]) as show:
+    with {"evaluation": progress_bar, "selection": round_view}.get(run["kind"], live_view)(run["program"]) as show:
         while failure is None:
             lines, is_connected = get_lines(node, f"{_path(run['run'])}/result"), False
             while failure is None:

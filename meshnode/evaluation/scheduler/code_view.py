@@ -5,7 +5,7 @@ Schedulers work on the view as on any mesh, so they know nothing of projects or 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterable
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -20,11 +20,20 @@ def view_for(mesh: Mesh, code: RunCode | None, programs: Iterable[str]) -> Mesh:
     return mesh if code is None else cast("Mesh", _CodeView(mesh, code, frozenset(programs)))
 
 
-class _CodeView:
-    def __init__(self, mesh: Mesh, code: RunCode, programs: frozenset[str]) -> None:
+def code_of(mesh: Mesh) -> RunCode | None:
+    """Return the code that `view_for` was given."""
+    return getattr(mesh, "_code", None)
+
+
+def view_without(mesh: Mesh, node_ids: Collection[str]) -> Mesh:
+    """Return a view in which these members offer no program."""
+    return cast("Mesh", _View(mesh, node_ids))
+
+
+class _View:
+    def __init__(self, mesh: Mesh, excluded: Collection[str] = ()) -> None:
         self._mesh = mesh
-        self._code = code
-        self._programs = programs
+        self._excluded = excluded
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._mesh, name)
@@ -39,6 +48,16 @@ class _CodeView:
     def watch(self) -> AsyncIterator[MemberChange]:
         changes = self._mesh.watch()  # subscribes now, not at the first iteration
         return (MemberChange(self._seen(change.member), change.before) async for change in changes)
+
+    def _seen(self, member: Member) -> Member:
+        return replace(member, programs=frozenset()) if member.node_id in self._excluded else member
+
+
+class _CodeView(_View):
+    def __init__(self, mesh: Mesh, code: RunCode, programs: frozenset[str]) -> None:
+        super().__init__(mesh)
+        self._code = code
+        self._programs = programs
 
     def request(self, peer: str, message: Request[Any], *, timeout_s: float = 30.0) -> Awaitable[Any]:
         if isinstance(message, RunTask):

@@ -3,35 +3,41 @@
 Each node bootstraps on its slice of the training set, scores its share of the candidate sets, and votes; see
 docs/demos.md. The compiled program's `demo_selection` holds the decision and its proof.
 
-Code is never sent, so the metric must be declared in the nodes' app.
+The metric must be declared in the app, which the nodes have or a job brings.
 """
 
 from __future__ import annotations
 
 import hashlib
+import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 import dspy
 import msgspec
+import structlog
 from dspy.teleprompt import Teleprompter
 
 from consensus.selection.choice import Weights
 from meshnode.core.serialization import pack
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.core.task_context import scored_run
+from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation import metrics
-from meshnode.evaluation.scheduler.eligible_nodes import can_run, no_eligible_node_error
 from meshnode.integrations.dspy import state
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.demos import show
 from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.proxy import local, program_of
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
+from meshnode.integrations.dspy_provider import named_run
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import RoundProgress, Selection
+from meshnode.optimization.demos.estimate import MAX_TEST, source_count
 from meshnode.optimization.demos.round_spec import RUNS
 from meshnode.optimization.demos.select import Demos
 from meshnode.programs.app import App
+
+log = structlog.get_logger("meshnode.dspy")
 
 
 class DemoConsensus(Teleprompter):
@@ -41,9 +47,10 @@ class DemoConsensus(Teleprompter):
     k: the maximum number of demos.
     metric_threshold, max_labeled_demos: as in `dspy.BootstrapFewShot`.
     weights: see `consensus.selection.choice`; None uses the shared variables.
-    deadline_s: the time limit for `compile`, including the local fallback; None derives one that allows all runs.
+    deadline_s: the time limit for `compile`, including the local fallback; None allows all runs.
     runs: the maximum number of scoring runs per node; fewer are faster but noisier.
     on_progress: called with each progress update, on the node's thread.
+    options: see `meshnode.optimization.demos.SelectOptions`.
     """
 
     def __init__(
@@ -61,6 +68,7 @@ class DemoConsensus(Teleprompter):
         deadline_s: float | None = None,
         runs: int = RUNS,
         on_progress: Callable[[RoundProgress], None] | None = None,
+        **options: Any,
     ) -> None:
         super().__init__()
         self._mesh, self._demos, self._run = mesh, demos, run
@@ -74,6 +82,7 @@ class DemoConsensus(Teleprompter):
         self._deadline_s = deadline_s
         self._runs = runs
         self._on_progress = on_progress
+        self._options = options
         self.selection: Selection | None = None
 
     def compile(self, student: Any, *, trainset: Sequence[Any]) -> Any:
@@ -96,14 +105,15 @@ class DemoConsensus(Teleprompter):
         try:
             base = msgspec.json.decode(state.dump(program, classes))
             pack(examples)
-            if not any(can_run(member, name, {}) for member in self._mesh.members()):
-                raise no_eligible_node_error(self._mesh.members(), name, {})
         except NotSerializable as error:
             return self._select_locally(program, examples, f"{error} is not serializable")
         except MeshError as error:
             return self._select_locally(program, examples, str(error))
-        found: Selection = self._run(
-            self._demos.select(
+        payer = named_run()
+
+        async def select() -> Selection:
+            scored_run.set(payer)
+            return await self._demos.select(
                 name,
                 examples,
                 k=self._k,
@@ -115,12 +125,15 @@ class DemoConsensus(Teleprompter):
                 labelled=self._labelled,
                 runs=self._runs,
                 on_progress=self._on_progress,
+                **self._options,
             )
-        )
+
+        found: Selection = self._run(select())
         return found
 
     def _select_locally(self, program: Any, examples: list[dict[str, Any]], reason: str) -> Selection:
-        """Fall back to running DSPy's BootstrapFewShot locally."""
+        """Fall back to running DSPy's BootstrapFewShot here, and score its demos on other examples."""
+        log.warning(f"the mesh did not agree on these demos; this process selected them, because {reason}")
         inputs = {name for one in named_predictors(program).values() for name in one.signature.input_fields}
         outputs = {name for one in named_predictors(program).values() for name in one.signature.output_fields}
         train = [dspy.Example(**fields).with_inputs(*(inputs - outputs) & fields.keys()) for fields in examples]
@@ -130,7 +143,9 @@ class DemoConsensus(Teleprompter):
             max_bootstrapped_demos=self._k,
             max_labeled_demos=self._labelled,
         )
-        made = optimizer.compile(local(program), trainset=train)
+        random.Random(self._options.get("seed", 0)).shuffle(train)
+        count = source_count(len(train), self._k)
+        made = optimizer.compile(local(program), trainset=train[:count])
         made_of = {
             name: [demo.toDict() for demo in predictor.demos if demo.get("augmented")]
             for name, predictor in named_predictors(made).items()
@@ -139,8 +154,13 @@ class DemoConsensus(Teleprompter):
             {name: _unmarked(made[index]) for name, made in made_of.items() if index < len(made)}
             for index in range(max(map(len, made_of.values()), default=0))
         ]
+        if not demos:
+            raise RemoteError(f"the metric accepted no run, so there are no demos; the mesh was not used: {reason}")
+        show(made, demos, classes_of(made))
+        scored = (train[count:] or train)[: min(self._runs, MAX_TEST)]
+        score = dspy.Evaluate(devset=scored, metric=self._metric)(made).score / 100
         digest = hashlib.sha256(repr(demos).encode()).hexdigest()
-        return Selection(demos=demos, scores=[], digest=digest, decided="local", reason=reason)
+        return Selection(demos=demos, scores=[score] * len(demos), digest=digest, decided="local", reason=reason)
 
 
 def _name_of(metric: Callable[..., Any], own: Mapping[str, Callable[..., Any]]) -> str:

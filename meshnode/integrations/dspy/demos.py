@@ -26,7 +26,7 @@ from meshnode.evaluation import metrics
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
-from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
+from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, TRACED
 
 _PLAIN = (str, int, float, bool, type(None))
 _CODED = "\0"
@@ -82,7 +82,7 @@ def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
 class BootstrappedProgram:
     """Wraps a program so that each call is one bootstrap attempt.
 
-    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps}`, or `{BOOTSTRAPPED: None}`.
+    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`, or `{BOOTSTRAPPED: None}`.
     """
 
     def __init__(
@@ -107,10 +107,14 @@ class BootstrappedProgram:
     def __call__(self, inputs: Mapping[str, Any]) -> dict[str, Any]:
         """Run one attempt. Errors from the program or metric propagate."""
         run: list[Any] = []
+        scores: list[float] = []
 
         def metric(example: Any, prediction: Any, trace: Any = None) -> Any:
             run[:] = trace or ()
-            return self._metric(example, prediction, trace)
+            result = self._metric(example, prediction, trace)
+            with contextlib.suppress(TypeError, ValueError):  # DSPy accepts any truthy value
+                scores.append(float(result))
+            return result
 
         optimizer: Any = dspy.BootstrapFewShot(
             metric=metric, metric_threshold=self._options.threshold, max_labeled_demos=0, max_errors=1
@@ -135,7 +139,8 @@ class BootstrappedProgram:
             for one, given, outputs in run
             if id(one) in optimizer.predictor2name  # predictors created at run time have no name
         ]
-        return {BOOTSTRAPPED: {name: self._plain(demo) for name, demo in made.items()}, TRACED: steps}
+        demo = {name: self._plain(fields) for name, fields in made.items()}
+        return {BOOTSTRAPPED: demo, TRACED: steps, SCORED: scores[-1] if scores else 1.0}
 
     def _example(self, fields: Mapping[str, Any]) -> Any:
         return dspy.Example(**fields).with_inputs(*self._inputs_of(fields))

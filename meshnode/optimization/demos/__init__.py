@@ -5,14 +5,15 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     chosen = await node.demos.select("qa", train, k=8)
     chosen.demos, chosen.digest, chosen.decided, chosen.reason
 
-    select            opens or joins a round, or falls back to local selection
+    select            the service and its API                request            its options
+    selection_run     the stored run, fallback and test      coordinator        opens and supervises rounds
+    participation     joins other nodes' rounds              validator          propose, score, commit, reveal, vote
+    round_data        sources of demos and the scoring set   sequence_search    races sequences of candidates
+    program_runner    generates and scores candidates        round_evaluations  runs the program as evaluations do
+
     messages          the requests between nodes
-    validator         one node's part in a round: propose, score, commit, reveal, vote
-    program_runner    generates and scores candidates on this node's workers
-    set_search        explores sets of candidates, then races the best
-    coverage          how well a set covers the examples, by shared words
     shared_scoring    divides the scoring runs among the validators
-    estimate          the runs and the deadline of a selection
+    estimate          the number of runs
     provenance        checks candidates against the training set
     trace             serializes the run that produced a candidate
     journal           write-ahead log of signed messages, for resuming after a restart
@@ -26,8 +27,10 @@ which parts tolerate Byzantine faults and which only crashes.
 
 from __future__ import annotations
 
+from consensus.selection.choice import Weights
 from meshnode.optimization.demos.messages import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.progress import RoundProgress
+from meshnode.optimization.demos.request import SelectOptions
 from meshnode.optimization.demos.result import Selection, of_proof
 from meshnode.optimization.demos.select import Demos
 
@@ -35,6 +38,6 @@ from meshnode.optimization.demos.select import Demos
 Choose = SelectDemos
 Told = SelectionUpdate
 
-__all__ = ["Demos", "RoundProgress", "Selection", "of_proof"]
+__all__ = ["Demos", "RoundProgress", "SelectOptions", "Selection", "Weights", "of_proof"]
 # Released, and kept only for compatibility.
 __all__ += ["Choose", "SelectDemos", "SelectionUpdate", "Told"]

@@ -1,6 +1,6 @@
 """Persists a validator's open rounds and everything it signed in them.
 
-    ROUND.signed   a line each: ["ballot", …], ["submission", …], ["reveal", …]; synced before sending
+    ROUND.signed   a line each: ["ballot", …], ["submission", …], ["ranking" or "reveal", …]; synced before sending
     ROUND.task     the round to resume after a restart; deleted when it ends
 
 A restarted node replays these, so it never equivocates and reveals exactly the scores it committed to. The last
@@ -22,6 +22,7 @@ import msgspec
 from consensus.bft.messages import Certificate
 from consensus.bft.node import Persist
 from consensus.machines.rounds import Submit
+from consensus.selection.ranking import Ranking
 from consensus.selection.scores import Reveal
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
@@ -88,6 +89,8 @@ class SignedMessageLog:
                     found.submission = _submission_decoder.decode(value)
                 case "reveal":
                     found.reveal = _reveal_decoder.decode(value)
+                case "ranking":
+                    found.reveal = msgspec.json.decode(value, type=Ranking)
         return found
 
     def add(self, signed: Persist | Submit | Reveal) -> None:
@@ -102,7 +105,7 @@ class SignedMessageLog:
             case Submit():
                 line = ("submission", signed)
             case Reveal():
-                line = ("reveal", signed)
+                line = ("ranking" if isinstance(signed, Ranking) else "reveal", signed)
         _append(self._path, msgspec.json.encode(line) + b"\n")
 
 

@@ -11,6 +11,9 @@ from meshnode.mesh import ChannelName, Request
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_spec import RUNS, RoundSpec
+from meshnode.programs.tasks.result import TaskError
+
+REMOTE_OPTIONS = ("seed", "test_share", "name", "budget_usd", "run")  # of `SelectDemos`
 
 
 class Invited(msgspec.Struct, array_like=True, frozen=True):
@@ -41,18 +44,62 @@ class Begin(Request[bool], array_like=True, frozen=True):
     task: RoundSpec
 
 
+class ValidatorStatus(msgspec.Struct, frozen=True):
+    """A validator's report to the coordinator.
+
+    runs: its finished program runs. waiting: why they are slow. error: why it has left the round.
+    """
+
+    progress: RoundProgress | None = None
+    runs: int = 0
+    waiting: str = ""
+    is_cut_short: bool = False
+    error: TaskError | None = None
+
+
+class KeepRound(Request[ValidatorStatus], array_like=True, frozen=True):
+    """The coordinator's heartbeat. absent: the validators that are not worth waiting for."""
+
+    command: ClassVar[str] = "mesh.demos.keep"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = ValidatorStatus
+
+    round_id: str
+    absent: tuple[str, ...] = ()
+
+
+class EndRound(Request[bool], array_like=True, frozen=True):
+    """The coordinator's request to leave an undecided round, and to cancel its runs."""
+
+    command: ClassVar[str] = "mesh.demos.end"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = bool
+
+    round_id: str
+
+
+class CancelSelection(Request[bool], array_like=True, frozen=True):
+    """A request to stop an attached selection. The response is whether this member was coordinating it."""
+
+    command: ClassVar[str] = "mesh.demos.cancel"
+    reply: ClassVar[Any] = bool
+
+    run: str
+
+
 class SelectionUpdate(msgspec.Struct, frozen=True):
     """One item of a selection stream: progress, or the final result."""
 
     progress: RoundProgress | None = None
     chosen: Selection | None = None
+    run: str | None = None
 
 
 class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
 
     The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
-    node of an earlier release; others derive the deadline from their estimate.
+    node of an earlier release; others have no deadline then. options: those of `SelectOptions`.
     """
 
     command: ClassVar[str] = "mesh.demos.select"
@@ -69,6 +116,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     labelled: int = 16
     runs: int = RUNS
     derives_deadline: bool = False
+    options: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):

@@ -8,9 +8,15 @@ display only: the log is authoritative.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from typing import ClassVar, Literal, TypeAlias
 
+import msgspec
+
+from consensus.machines.rounds import RoundState
+from consensus.selection.agreement import read, result_of
+from consensus.selection.scores import SCALE
 from meshnode.mesh import ChannelName, Event
 
 RoundPhase: TypeAlias = Literal["invited", "candidates", "commitments", "reveals", "vote", "decided", "local", "ended"]
@@ -23,10 +29,10 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     phase: "invited", then the log's phases, then "vote". It ends as "decided" (by the mesh), "local" (the initiator
     fell back to local selection) or "ended" (this validator timed out).
     spoken: the validators that completed the phase; during voting, the most votes seen for one value.
-    best: the best candidate's score so far, 0 to 1; None before scores are revealed.
+    best: the best score so far; None before scores are revealed.
     result, certificate: hex SHA-256 digests of the demos and the certificate; empty before a decision.
     estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together.
-    reason: why the round ended without a decision; in phase "invited", its deadline and any runs that this leaves out.
+    reason: why the round ended without a decision, or what it is waiting for.
     """
 
     command: ClassVar[str] = "mesh.demos.round"
@@ -48,13 +54,31 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     estimated_runs: int = 0
 
 
+def progress_in(state: RoundState) -> RoundProgress:
+    """Return a round's progress as far as the log shows it."""
+    the_round, merged, proven = state.round, state.merged, state.certificate
+    leading = result_of(merged, state.reveals, the_round, state.rules) if len(state.reveals) > 2 * the_round.f else ()
+    return RoundProgress(
+        round_id=state.id,
+        program=state.rules.purpose,
+        phase=state.phase,
+        spoken=state.spoken if proven is None else len(proven.signatures),
+        validators=the_round.n,
+        quorum=the_round.quorum,
+        candidates=len(merged),
+        scored=len(merged) if state.commitments else 0,
+        best=max((one.quality / SCALE for one in leading), default=None),
+        result="" if proven is None else read(state.value, state.format).result_digest.hex(),
+        certificate="" if proven is None else hashlib.sha256(msgspec.msgpack.encode(proven)).hexdigest(),
+    )
+
+
 class RoundProgressBoard:
     """Stores and publishes the latest progress of this node's recent rounds."""
 
     def __init__(self, publish: Callable[[RoundProgress], None]) -> None:
         self._publish = publish
         self._rounds: dict[str, RoundProgress] = {}
-        self._listeners: list[Callable[[RoundProgress], None]] = []
 
     def report(self, progress: RoundProgress) -> None:
         """Publish a round's progress if it changed."""
@@ -65,30 +89,24 @@ class RoundProgressBoard:
         while len(self._rounds) > RETAINED_ROUNDS:
             del self._rounds[next(iter(self._rounds))]
         self._publish(progress)
-        for listener in list(self._listeners):
-            listener(progress)
 
     def rounds(self) -> list[RoundProgress]:
         """Return the recent rounds, most recently updated last."""
         return list(self._rounds.values())
 
-    def listen(self, listener: Callable[[RoundProgress], None]) -> Callable[[], None]:
-        """Subscribe to this node's progress events. Return a function that unsubscribes."""
-        self._listeners.append(listener)
-        return lambda: self._listeners.remove(listener)
-
 
 def describe(progress: RoundProgress) -> str:
     """Format progress as one human-readable line."""
     of = f"{progress.spoken}/{progress.validators}"
+    note = progress.reason and f"; {progress.reason}"
     match progress.phase:
         case "invited":
-            return f"inviting validators: {progress.spoken} responded" + (progress.reason and f"; {progress.reason}")
+            return f"inviting validators: {progress.spoken} responded{note}"
         case "candidates":
-            return f"candidates: {progress.candidates} from {of} validators"
+            return f"candidates: {progress.candidates} from {of} validators{note}"
         case "commitments":
             done = progress.scored / max(1, progress.candidates)
-            return f"scoring {progress.candidates} candidates: {done:.0%} of the runs, {of} validators are done"
+            return f"scoring {progress.candidates} candidates: {done:.0%} of the runs, {of} validators are done{note}"
         case "reveals":
             best = "" if progress.best is None else f", best {progress.best:.3f}"
             return f"scores revealed: {of} validators{best}"

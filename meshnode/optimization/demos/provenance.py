@@ -1,13 +1,13 @@
 """Checks candidates against the training set, so that validators need not trust a proposer.
 
-A flat demo must contain a training example unchanged, and may add program outputs. One with a different label scores 0
-and is never shown to the program. A per-predictor (DSPy) demo holds generated text, so it can only be judged by its
+A flat demo must contain a training example unchanged, and may add program outputs. One with a different label
+is never shown to the program. A per-predictor (DSPy) demo holds generated text, so it can only be judged by its
 score.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -20,16 +20,15 @@ def encode_demo(fields: Mapping[str, Any]) -> bytes:
     return to_common_json(fields, str, order="sorted")
 
 
-def consistent_with(examples: Iterable[Mapping[str, Any]]) -> Callable[[bytes], bool]:
-    """Return a predicate that checks whether a demo is consistent with these examples."""
-    known = {encode_demo(example) for example in examples}
-    names = {tuple(sorted(msgspec.json.decode(example))) for example in known}
+def origins(demos: Iterable[bytes], examples: Sequence[Mapping[str, Any]]) -> list[int | None]:
+    """Return for each demo the index of the example that it was made from, or None if it contradicts them all."""
+    decoded = [msgspec.json.decode(encode_demo(example)) for example in examples]
+    texts = [set(map(str, example.values())) for example in decoded]
 
-    def is_true(demo: bytes) -> bool:
-        fields = msgspec.json.decode(demo)
+    def origin(fields: dict[str, Any]) -> int | None:
         if all(isinstance(part, dict) for part in fields.values()):
-            return True
-        found = (wanted for wanted in names if fields.keys() >= set(wanted))
-        return any(encode_demo({name: fields[name] for name in wanted}) in known for wanted in found)
+            own = {str(value) for part in fields.values() for value in part.values()}
+            return max(range(len(texts)), key=lambda index: sum(map(len, own & texts[index])))
+        return next((index for index, example in enumerate(decoded) if example.items() <= fields.items()), None)
 
-    return is_true
+    return [origin(msgspec.json.decode(demo)) for demo in demos]

@@ -12,20 +12,25 @@ from consensus.selection.choice import Chosen, result_digest
 from consensus.selection.scores import SCALE
 from meshnode.core.node_identity import node_id_of, verify
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.results import Spent
 from meshnode.optimization.demos.trace import steps_of
+from meshnode.optimization.results import HeldOut
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """The selected demos, best first.
+    """The selected demos, in the order in which they were scored.
 
-    scores: for each demo, that of its set, 0 to 1.
+    scores: for each demo, the mean score of the sequence, on the metric's scale. It is optimistic; see `held_out`.
     traces: for each demo the steps of the run it came from, none for a plain example
         (see `meshnode.optimization.demos.trace`). proposers: for each demo the nodes that proposed it.
     digest: hex; equal on all nodes for one round.
     decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
     fault_tolerance: "byzantine-tolerant" with four or more validators, "crash-tolerant" with two or three, which
         must all be honest. None for a local selection.
-    warning: set if the deadline left out scoring runs. It is not part of the proof.
+
+    The proof does not cover these. warning: what has weakened the result, such as a short deadline.
+    held_out: the scores with and without the demos on examples that the search never saw; None if there were too few.
+    run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
     """
 
     demos: list[dict[str, Any]]
@@ -39,6 +44,9 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     proposers: list[tuple[str, ...]] = []
     fault_tolerance: Literal["byzantine-tolerant", "crash-tolerant"] | None = None
     warning: str = ""
+    held_out: HeldOut | None = None
+    run: str | None = None
+    spent: Spent | None = None
 
 
 def of_proof(proof: Proof) -> Selection:

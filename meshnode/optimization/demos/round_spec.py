@@ -1,15 +1,15 @@
-"""The round specification sent to validators, and the training set split."""
+"""The specification of a round, which every validator receives."""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
 
 import msgspec
 
+from meshnode.programs.tasks.run_code import RunCode
+
 RUNS = 4096
-MAX_HELD_OUT = 256
+THRESHOLD = 0.5
 MAX_SCORED = 1024  # examples on which sets are scored
 MAX_DEADLINE_S = 24 * 3600.0
 
@@ -19,16 +19,24 @@ BOOTSTRAP = "mesh.bootstrap"
 BOOTSTRAPPED = "mesh.bootstrapped"
 #: Response key for the run's steps: [{"predictor": name, "inputs": …, "outputs": …}].
 TRACED = "mesh.traced"
+#: Response key for the run's score.
+SCORED = "mesh.scored"
 
 
 class RoundSpec(msgspec.Struct, frozen=True):
     """The specification of a round.
 
-    train: a packed list of examples.
+    train: a packed list of examples, without those for the test.
     threshold: the minimum score for a run to become a demo; None accepts any truthy score, as DSPy does.
     state: the program's JSON state; empty for the default.
     labelled: the number of labeled examples a DSPy program sees while bootstrapping.
     runs: the maximum number of scoring runs per validator.
+
+    Earlier releases neither send nor read the other fields.
+    coordinator: the node id of the requester, without which the round stops.
+    run: the selection's id, which its rounds share. account: the run, session or job that pays.
+    examples: their number, with those for the test. inputs: the fields that identify one.
+    user, session, variables, code: see `RunTask`.
     """
 
     round_id: str
@@ -36,20 +44,19 @@ class RoundSpec(msgspec.Struct, frozen=True):
     metric: str
     train: bytes
     deadline_s: float
-    threshold: float | None = 0.5
+    threshold: float | None = THRESHOLD
     task_timeout_s: float = 30.0
     state: bytes = b""
     labelled: int = 16
     runs: int = RUNS
-
-
-def held_out_count(examples: int) -> int:
-    """Return how many of a training set's examples never become demos."""
-    return max(1, min(MAX_HELD_OUT, examples // 4))
-
-
-def split(examples: Sequence[Mapping[str, Any]], round_id: str) -> tuple[list[int], list[int]]:
-    """Split example indices into (demo source, held out), identically on every node."""
-    order = sorted(range(len(examples)), key=lambda i: hashlib.sha256(f"{round_id}/{i}".encode()).digest())
-    held_out = order[: held_out_count(len(order))]
-    return order[len(held_out) :] or held_out, held_out
+    seed: int = 0
+    coordinator: str = ""
+    run: str = ""
+    account: str = ""
+    examples: int = 0
+    inputs: tuple[str, ...] = ()
+    tags: Mapping[str, str] = {}
+    user: str = ""
+    session: str = ""
+    variables: bytes | None = None
+    code: RunCode | None = None

@@ -6,14 +6,14 @@
 
 The log's state machine sets the phase and Simplex makes the decision. A step that times out continues with partial
 results, so unresponsive peers cannot delay the deadline, and no step waits for a peer that is known to be dead. Signed
-messages are persisted before sending, so a restarted validator can resume.
+messages are persisted before sending, so a restarted validator can resume. One that cannot run the program, or has no
+budget left, leaves the round without signing any score.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import secrets
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from consensus.bft.messages import Certificate, Message
+from consensus.bft.messages import Message
 from consensus.bft.node import Effect, Persist, Send, Simplex, Timing
 from consensus.bft.quorum import Round
 from consensus.decode_errors import UNDECODABLE
@@ -32,26 +32,30 @@ from consensus.machines.rounds import (
     Commit,
     Phase,
     Proceed,
+    RankedRoundState,
     RoundChange,
     RoundState,
     Settle,
     Show,
+    ShowRanking,
     Submit,
     candidates_each,
 )
-from consensus.selection.agreement import conclude, read
+from consensus.selection.agreement import conclude
 from consensus.selection.candidates import Candidate, Merged, set_digest
 from consensus.selection.choice import Chooser
-from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal, qualities
+from consensus.selection.ranking import Ranked, Ranking
+from consensus.selection.scores import SALT_BYTES, Commitment, Reveal, to_fixed
 from meshnode.core.node_identity import verify
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos.journal import SignedMessageLog, SignedMessages
-from meshnode.optimization.demos.program_runner import CandidateRunner, Outcome
-from meshnode.optimization.demos.progress import RoundPhase, RoundProgress
+from meshnode.optimization.demos.program_runner import CandidateRunner
+from meshnode.optimization.demos.progress import RoundProgress, progress_in
 from meshnode.optimization.demos.round_spec import RoundSpec
-from meshnode.optimization.demos.set_search import Run
-from meshnode.optimization.demos.shared_scoring import SharedScoring
+from meshnode.optimization.demos.sequence_search import Outcome, Run
+from meshnode.optimization.demos.shared_scoring import MAX_SLOWDOWN, POLL_S, SharedScoring
 from meshnode.optimization.demos.vote_message import VoteMessage
 
 TICK_S = 0.05
@@ -60,6 +64,8 @@ PROPOSE_S = 5.0  # bounds the wait for a failed leader
 RETRY_S = 0.25
 MEMBER_CHECK_S = 0.25
 QUORUM_TIMEOUT_S = 15.0  # a node that was wrongly declared dead refutes that sooner
+HEARTBEAT_TIMEOUT_S = 30.0
+STRAGGLER_S = 30.0  # the least that a quorum waits for the other validators, if the deadline allows it
 MAX_IN_FLIGHT = 64  # messages in flight per peer; more are dropped
 INBOX = 4096  # queued votes; more are dropped and later resent
 #: The fraction of the remaining time that each phase waits for unresponsive validators.
@@ -71,16 +77,11 @@ log = structlog.get_logger("meshnode.demos")
 _message_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Message)
 
 
-class _NothingScored(Exception):
-    """No scoring run succeeded, so this validator has no scores to sign."""
-
-
 class Validator:
     """Participates in one round until it is decided or loop time `end` is reached.
 
     Signed messages are persisted to, and recovered from, the given log. on_progress: the progress callback.
-    has_lost_quorum: it left the round because too many validators died or left.
-    quorum_timeout_s: how long they must be gone for that.
+    error: why it has left the round undecided.
     """
 
     def __init__(
@@ -98,17 +99,18 @@ class Validator:
         self.bench = bench or CandidateRunner(mesh, task)
         self.sign = sign
         self.me = mesh.me.node_id
-        self.end = asyncio.get_running_loop().time() + task.deadline_s
-        self.has_lost_quorum = False
-        self.quorum_timeout_s = QUORUM_TIMEOUT_S
+        self._started = self._heartbeat_at = self._loop_time()
+        self.end = self._started + task.deadline_s
+        self.error: MeshError | None = None
+        self._limit: asyncio.Timeout | None = None
+        self._absent: set[str] = set()  # according to the coordinator
         self._gone: set[str] = set()  # validators known to have died or left
-        self._scoring: SharedScoring | None = None
         self._candidates_closed = asyncio.Event()
         self._signed_log = signed_log
         self._on_progress = on_progress
         self._core: Simplex | None = None
         self._scored = 0.0  # fraction of local scoring completed
-        self._summary: tuple[RoundState, int, float | None] | None = None  # state, candidate count, best score
+        self._logged: tuple[RoundState, RoundProgress] | None = None
         self._inbox: asyncio.Queue[tuple[str, Message]] = asyncio.Queue(INBOX)
         self._changed = asyncio.Event()
         self._send_tasks: set[asyncio.Task[None]] = set()
@@ -124,73 +126,83 @@ class Validator:
         with contextlib.suppress(*UNDECODABLE, asyncio.QueueFull):
             self._inbox.put_nowait((peer, _message_decoder.decode(raw)))
 
-    async def outcomes(self, runs: Sequence[Run]) -> list[Outcome]:
-        """Make scoring runs for another validator. Raises InvalidInput."""
-        await self._candidates_closed.wait()
+    def keep(self, absent: Iterable[str]) -> None:
+        """Record a heartbeat of the coordinator."""
+        self._heartbeat_at, self._absent = self._loop_time(), set(absent)
+
+    def leave(self, error: MeshError) -> None:
+        """Cancel the program runs, and make `run` return."""
+        self.error, self.end = self.error or error, self._loop_time()
+        self.bench.close()
+        if self._limit is not None and not self._limit.expired():
+            self._limit.reschedule(self.end)
+
+    async def outcomes(self, runs: Sequence[Run]) -> dict[int, Outcome]:
+        """Start scoring runs for a validator, and return by position those that end soon. Raises MeshError."""
+        try:
+            await asyncio.wait_for(self._candidates_closed.wait(), POLL_S)
+        except TimeoutError:
+            return {}
         state = self.state
         if state is None or self._loop_time() >= self.end:
             raise InvalidInput("this node has left the round")
-        merged = state.merged
-        examples, positions = range(len(self.bench.scored)), range(len(merged))
-        if not all(run.example in examples and all(one in positions for one in run.demos) for run in runs):
-            raise InvalidInput("a run refers to an example or a candidate that the round does not have")
-        return await self.bench.outcomes(merged, runs)
+        return await self.bench.outcomes(state.merged, runs, POLL_S)
 
     async def run(self) -> None:
-        """Run the round until it is decided or times out."""
+        """Run the round until it is decided, or until this validator leaves it."""
         stop = self.mesh.state.listen(self._on_change)
         self.bench.advanced = self._on_run
-        limit = asyncio.timeout_at(self.end)
-        watching = asyncio.get_running_loop().create_task(self._watch_members(limit))
+        watching = asyncio.get_running_loop().create_task(self._watch_members())
         try:
-            async with limit:
+            async with asyncio.timeout_at(self.end) as self._limit:
                 signed = await asyncio.to_thread(self._signed_log.read)
                 await self._wait(lambda: self.state is not None, self.end)
+                self._report_progress()
                 await self._through_the_log(signed)
                 if not self._is_decided():
                     await self._vote(self._current_state(), signed)
+        except MeshError as error:
+            self.error = self.error or error
         except TimeoutError:
-            self._report_progress("too many validators are gone" if self.has_lost_quorum else "no decision in time")
-        except _NothingScored:
-            self._report_progress(f"nothing was scored: {self.bench.error or 'no run finished in time'}")
+            self.error = self.error or MeshTimeout("no decision in time")
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             # Never send a message that cannot be persisted and recovered.
             log.error("leaving the round: cannot persist signed messages", error=str(error))
-            self._report_progress("cannot persist signed messages")
-        else:
-            self._report_progress("")
+            self.error = StorageError("cannot persist signed messages")
         finally:
             stop()
-            self.end = self._loop_time()
+            self.end, self._limit = self._loop_time(), None
             self._candidates_closed.set()
             self.bench.close()
             for task in (watching, *self._send_tasks):
                 task.cancel()
+            await self.bench.wait_closed()
+        self._report_progress()
 
-    async def _watch_members(self, limit: asyncio.Timeout) -> None:
-        """Track the validators that are gone, and end the round once the others are no quorum."""
-        quorum_at = self._loop_time()
-        while not limit.expired():
+    async def _watch_members(self) -> None:
+        """Track the validators that are gone. Leave once the others are no quorum, or nobody awaits the result."""
+        quorum_at, coordinator = self._loop_time(), self.task.coordinator
+        while True:
+            is_gone = {one.node_id: one.state in ("dead", "left") for one in self.mesh.members()}
+            silent_s = self._loop_time() - self._heartbeat_at
+            if coordinator and silent_s > (POLL_S if is_gone.get(coordinator) else HEARTBEAT_TIMEOUT_S):
+                self.leave(Unreachable("the node that requested the selection is gone"))
             if (state := self.state) is not None:
-                known = {one.node_id: one.state for one in self.mesh.members() if one.node_id in state.validators}
-                gone = (self._gone - known.keys()) | {one for one in known if known[one] in ("dead", "left")}
+                gone = {one for one in state.validators if is_gone.get(one, one in self._gone) or one in self._absent}
                 if gone != self._gone:
                     self._gone = gone
                     self._changed.set()
-                    if self._scoring is not None:
-                        self._scoring.exclude(gone)
                 if len(gone) <= state.round.f or state.phase == "decided":
                     quorum_at = self._loop_time()
-                elif self._loop_time() - quorum_at >= self.quorum_timeout_s:
-                    self.has_lost_quorum = True
-                    limit.reschedule(self._loop_time())
-                    return
+                elif self._loop_time() - quorum_at >= QUORUM_TIMEOUT_S:
+                    self.leave(Unreachable("too many validators are gone"))
             await asyncio.sleep(MEMBER_CHECK_S)
 
     # Phases recorded in the log.
 
     async def _through_the_log(self, signed: SignedMessages) -> None:
         state = self._current_state()
+        await self.bench.prepare(state.rules.k)
         if state.phase == "candidates" and self.me not in state.submitted:
             await self._submit(state, signed)
         await self._pass("candidates")
@@ -199,9 +211,11 @@ class Validator:
         if state.phase == "commitments":
             await self._commit(state, signed)
         await self._pass("commitments")
-        if signed.reveal is not None and not self._has_shown(self._current_state()):
-            await self._propose(Show(self.task.round_id, signed.reveal), self._has_shown)
-        await self._wait(self._is_decided, self._phase_deadline("reveals"), lambda: not self._awaited())
+        if (reveal := signed.reveal) is not None and not self._has_shown(self._current_state()):
+            show = ShowRanking(state.id, reveal) if isinstance(reveal, Ranking) else Show(state.id, reveal)
+            await self._propose(show, self._has_shown)
+        until = min(self._phase_deadline("reveals"), self._loop_time() + STRAGGLER_S)
+        await self._wait(self._is_decided, until, lambda: not self._awaited())
 
     def _awaited(self) -> set[str]:
         """Return the validators that have yet to contribute to this phase, and are not known to be gone."""
@@ -222,9 +236,9 @@ class Validator:
 
     async def _candidates(self, state: RoundState) -> Submit:
         the_round, order = state.round, sorted(state.validators)
-        mine = self.bench.source[order.index(self.me) :: len(order)] or self.bench.source
+        mine = self.bench.data.share(order.index(self.me), len(order), candidates_each(len(order)))
         until = self._phase_deadline("candidates")
-        found = await self.bench.demos(mine, candidates_each(len(order)), until)
+        found = await self.bench.demos(mine, until)
         bare = _within([Candidate(demo, trace, self.me) for demo, trace in found])
         own = tuple(msgspec.structs.replace(one, signature=self.sign(one.signed_bytes(the_round))) for one in bare)
         whole = Submit(self.task.round_id, self.me, own)
@@ -235,10 +249,11 @@ class Validator:
         the_round = state.round
         if signed.reveal is None:
             merged = state.merged
-            scores = await self.score(merged, state.rules.k)
-            if not self.bench.has_scored:
-                raise _NothingScored
-            reveal = Reveal(self.me, set_digest(merged), scores, secrets.token_bytes(SALT_BYTES))
+            ranked, salt = await self.score(merged, state.rules.k), secrets.token_bytes(SALT_BYTES)
+            reveal: Reveal = Ranking(self.me, set_digest(merged), (), salt, ranked=ranked)
+            if not isinstance(state, RankedRoundState):
+                scores = (to_fixed(ranked[0].score) if one in ranked[0].demos else 0 for one in range(len(merged)))
+                reveal = Reveal(self.me, set_digest(merged), tuple(scores), salt)
             signed.reveal = msgspec.structs.replace(reveal, signature=self.sign(reveal.signed_bytes(the_round)))
             await asyncio.to_thread(self._signed_log.add, signed.reveal)
         promised = Commitment(self.me, signed.reveal.commitment_hash(the_round))
@@ -248,19 +263,19 @@ class Validator:
             lambda now: any(one.node_id == self.me for one in now.commitments) or now.phase != "commitments",
         )
 
-    async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
-        """Score each candidate as one of k demos, from 0 to SCALE."""
+    async def score(self, merged: Sequence[Merged], k: int) -> tuple[Ranked, ...]:
+        """Search for sequences of k candidates, and return the best ones."""
         state = self._current_state()
         the_round = state.round
-        self._scoring = SharedScoring(self.mesh, self.task.round_id, the_round, self.bench)
-        self._scoring.exclude(self._gone)
+        scoring = SharedScoring(self.mesh, state.id, the_round, self.bench, lambda: self._gone)
         chooser = Chooser(merged, k, state.rules.weights, the_round.f)
-        until = self._phase_deadline("commitments")
-        return await self.bench.scores(merged, chooser, until, the_round.n, self._scoring.score)
+        return await self.bench.rank(merged, chooser, self._phase_deadline("commitments"), the_round.n, scoring.score)
 
     async def _pass(self, phase: Phase) -> None:
-        """Wait for a phase to end. After its timeout, or if only dead validators are missing, propose to proceed."""
-        until = self._phase_deadline(phase)
+        """Wait for a phase to end. Propose to proceed if a quorum has waited long, or only for dead validators."""
+        until, quorum = self._phase_deadline(phase), self._current_state().round.quorum
+        await self._wait(lambda: (state := self._current_state()).phase != phase or state.spoken >= quorum, self.end)
+        until = min(until, self._loop_time() + STRAGGLER_S + MAX_SLOWDOWN * (self._loop_time() - self._started))
         while self._current_state().phase == phase:
             await self._wait(lambda: self._current_state().phase != phase, until, lambda: not self._awaited())
             if self._current_state().phase == phase:
@@ -350,50 +365,23 @@ class Validator:
         self._scored = fraction
         self._report_progress()
 
-    def _report_progress(self, over: str | None = None) -> None:
-        """Report progress. `over` is set when this validator stops: the reason, or "" after a decision."""
-        state = self.state
-        progress = RoundProgress(
-            round_id=self.task.round_id, program=self.task.program, phase="ended", reason=over or ""
-        )
-        if state is None:
-            if over is not None:
-                self._on_progress(progress)
+    def _report_progress(self) -> None:
+        if (state := self.state) is not None:
+            if self._logged is None or self._logged[0] is not state:
+                self._logged = state, progress_in(state)
+            progress = self._logged[1]
+        elif self.error is not None:
+            progress = RoundProgress(round_id=self.task.round_id, program=self.task.program, phase="ended")
+        else:
             return
-        candidates, best = self._summarize(state)
-        phase: RoundPhase = "ended" if over else state.phase
-        spoken, iteration = state.spoken, 0
-        result, certificate = "", ""
-        if state.certificate is not None:
-            phase, spoken = "decided", len(state.certificate.signatures)
-            result, certificate = read(state.value).result_digest.hex(), digest_of_certificate(state.certificate)
-        elif self._core is not None and not over:
-            phase = "vote"
-            iteration, spoken = self._core.vote_progress()
-        self._on_progress(
-            msgspec.structs.replace(
-                progress,
-                phase=phase,
-                spoken=spoken,
-                validators=state.round.n,
-                quorum=state.round.quorum,
-                candidates=candidates,
-                scored=int(self._scored * candidates),
-                iteration=iteration,
-                best=best,
-                result=result,
-                certificate=certificate,
-                reason="" if certificate else progress.reason,
-            )
-        )
-
-    def _summarize(self, state: RoundState) -> tuple[int, float | None]:
-        """Return the candidate count and the best score revealed so far."""
-        if self._summary is None or self._summary[0] is not state:
-            vectors = {reveal.node_id: reveal.scores for reveal in state.reveals}
-            quality = qualities(vectors, state.round.f) if len(vectors) > 2 * state.round.f else ()
-            self._summary = state, len(state.merged), max(quality) / SCALE if quality else None
-        return self._summary[1:]
+        if progress.phase != "decided":
+            progress = msgspec.structs.replace(progress, scored=int(self._scored * progress.candidates))
+            if self.error is not None:
+                progress = msgspec.structs.replace(progress, phase="ended", reason=hide_in_text(str(self.error)))
+            elif self._core is not None:
+                iteration, spoken = self._core.vote_progress()
+                progress = msgspec.structs.replace(progress, phase="vote", iteration=iteration, spoken=spoken)
+        self._on_progress(progress)
 
     # Time.
 
@@ -440,8 +428,3 @@ def _value_of(state: RoundState) -> bytes | None:
     if len(state.reveals) < state.round.quorum:
         return None
     return conclude(state.merged, state.reveals, state.round, state.rules)
-
-
-def digest_of_certificate(certificate: Certificate) -> str:
-    """Return a certificate's hex SHA-256 digest."""
-    return hashlib.sha256(msgspec.msgpack.encode(certificate)).hexdigest()

@@ -52,9 +52,11 @@ class Built:
     """The read-only original of a program. package: the package that builds it.
 
     is_changeless: it has no mutable state, so `fresh` need not copy.
+    shares_objects: its copies have an object in common that may be mutable.
     """
 
     _origin: Built
+    shares_objects = True
 
     def __init__(self, made: Any, *, package: str = "") -> None:
         self.package = package.partition(".")[0]
@@ -62,7 +64,9 @@ class Built:
         self.records: ShapeCache | None = None  # empty: cached facts about `made` are invalid once it is freed
         self.program = _Copier(self, maps=True).copy(made)
         self._look_for_records(None)
-        self.is_changeless = _Copier(self).copy(self.program) is self.program
+        copier = _Copier(self)
+        self.is_changeless = copier.copy(self.program) is self.program
+        self.shares_objects = copier.has_shared
 
     def fresh(self) -> Any:
         """Return an isolated copy of the program for one call."""
@@ -106,6 +110,7 @@ class _Copier:
         self._memo: dict[int, Any] = {}
         self._alive: list[Any] = []  # keeps temporaries alive, so their ids are not reused
         self._records = built.records
+        self.has_shared = False
 
     def copy(self, value: Any) -> Any:
         kind: Any = type(value)
@@ -115,6 +120,7 @@ class _Copier:
             return self._memo[id(value)]
         how = _copier_for(kind, self._built.package)
         if how is None:
+            self.has_shared = True
             return value
         if self._records is not None and how in _OF_RECORDS:
             shape = self._records.shape(value)

@@ -2,11 +2,13 @@
 
 POST /demos   selects demos and returns them with their digest and proof. With Accept: application/x-ndjson, it
               streams {"progress": …} lines, then {"result": …} or {"error": …}
+POST /demos/cancel   stops the attached selection {"run": ID}, on whichever member coordinates it
 GET /demos    the last known state of this node's recent rounds
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
@@ -15,11 +17,12 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.serialization import pack
-from meshnode.errors import MeshError
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
-from meshnode.optimization.demos.messages import GetRecentRounds
+from meshnode.optimization.demos.messages import REMOTE_OPTIONS, CancelSelection, GetRecentRounds
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 from meshnode.server.node_protocol import ServedNode
@@ -39,6 +42,15 @@ class SelectDemosBody(msgspec.Struct, forbid_unknown_fields=True):
     k: int = 8
     metric: str = "exact"
     deadline_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_DEADLINE_S)] | None = None
+    seed: int | None = None
+    test_share: float | None = None
+    name: str | None = None
+    budget_usd: float | None = None
+    run: str | None = None
+
+
+class _CancelBody(msgspec.Struct, forbid_unknown_fields=True):
+    run: str
 
 
 async def list_rounds(request: Request) -> Response:
@@ -59,17 +71,43 @@ async def select_demos(request: Request) -> Response:
     steps = _steps(node, body)
     if LINES in request.headers.get("accept", ""):
         return StreamingResponse(_lines(steps), media_type=LINES)
+    result, disconnect = asyncio.create_task(_result(steps)), asyncio.ensure_future(request.receive())
+    try:
+        await asyncio.wait([result, disconnect], return_when=asyncio.FIRST_COMPLETED)
+        if not result.done():
+            raise InvalidInput("the client disconnected during the selection")
+        return result.result()
+    finally:
+        result.cancel()
+        disconnect.cancel()
+
+
+async def _result(steps: AsyncIterator[SelectionUpdate]) -> Response:
     async for step in steps:
         if step.chosen is not None:
             return json_response(msgspec.to_builtins(step.chosen))
     raise MeshError("the node stopped before demo selection finished")
 
 
+async def cancel_selection(request: Request) -> Response:
+    """Stop an attached selection, and respond with whether there was one."""
+    mesh, body = node_of(request).mesh, await parse_body(request, _CancelBody, 1024)
+    responses = await request_all(mesh, alive_peers(mesh), CancelSelection(body.run), timeout_s=REQUEST_TIMEOUT_S)
+    return json_response({"run": body.run, "cancelled": any(responses.replies.values())})
+
+
 def _steps(node: ServedNode, body: SelectDemosBody) -> AsyncIterator[SelectionUpdate]:
     mesh = node.mesh
     deadline_s = body.deadline_s or MAX_DEADLINE_S
+    options = {name: value for name in REMOTE_OPTIONS if (value := getattr(body, name)) is not None}
     choose = SelectDemos(
-        body.program, pack(body.train), body.k, body.metric, deadline_s, derives_deadline=body.deadline_s is None
+        body.program,
+        pack(body.train),
+        body.k,
+        body.metric,
+        deadline_s,
+        derives_deadline=body.deadline_s is None,
+        options=options,
     )
     return mesh.stream(mesh.me.node_id, choose, timeout_s=deadline_s + REQUEST_TIMEOUT_S)
 
@@ -78,11 +116,15 @@ async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
     try:
         async for step in steps:
             if step.progress is not None:
-                yield to_json({"progress": plain(step.progress)}) + b"\n"
+                yield to_json({"progress": plain(step.progress), "run": step.run}) + b"\n"
             if step.chosen is not None:
                 yield to_json({"result": msgspec.to_builtins(step.chosen)}) + b"\n"
     except MeshError as error:
         yield to_json(error_body(error.code, str(error))) + b"\n"
 
 
-ROUTES = [Route("/demos", select_demos, methods=["POST"]), Route("/demos", list_rounds, methods=["GET"])]
+ROUTES = [
+    Route("/demos", select_demos, methods=["POST"]),
+    Route("/demos", list_rounds, methods=["GET"]),
+    Route("/demos/cancel", cancel_selection, methods=["POST"]),
+]

@@ -29,6 +29,7 @@ from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_ru
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.jobs.reader import JobResult
+from meshnode.optimization.demos import Selection
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationResult
 from meshnode.server.node_protocol import ServedNode
@@ -44,13 +45,17 @@ _DEFAULTS = msgspec.structs.asdict(EvaluationRequest()) | {"metric": None, "task
 
 
 class SubmitOptions(EvaluationOptions, DetachedOptions, total=False):
-    """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimization."""
+    """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimization.
+
+    select: those of `Demos.select`, which make it a demo selection.
+    """
 
     program: Required[str]
     metric: Required[str | list[str]]
     state: dict[str, Any] | None
     retry_failed: bool
     optimize: dict[str, Any] | None
+    select: dict[str, Any] | None
 
 
 class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -86,6 +91,10 @@ async def _upload(node: ServedNode, body: LineBody) -> RunHandle:
     options = decode_options(await anext(body.lines(), b""), SubmitOptions)
     program, search = options.pop("program"), options.pop("optimize", None)
     options = {name: value for name, value in options.items() if value != _DEFAULTS.get(name)}
+    if (selection := options.pop("select", None)) is not None:
+        if search is not None or selection.keys() & {"program", "train", "state", "self"}:
+            raise InvalidInput("select: give program and state beside it, and leave out optimize")
+        return await node.detached.select_demos(program, read_examples(body), **selection | options)
     if search is None:
         return await node.detached.evaluate(program, read_examples(body), **options)
     try:  # strings would be read as paths on this node
@@ -178,7 +187,9 @@ async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenera
         await updates.aclose()
 
 
-def _summary_of(result: OptimizationResult | JobResult) -> Any:
+def _summary_of(result: OptimizationResult | JobResult | Selection) -> Any:
+    if isinstance(result, Selection):
+        return msgspec.to_builtins(result)
     return result if isinstance(result, JobResult) else result.to_json()
 
 

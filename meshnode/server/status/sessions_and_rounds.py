@@ -90,7 +90,9 @@ def _describe(round_id: str, state: RoundState | None, reported: Mapping[str, Ro
         "candidates": len(state.merged) if state is not None else 0,
         "best": max((one.best for one in reported.values() if one.best is not None), default=None),
         "reason": next((one.reason for one in reported.values() if one.reason), "") if phase != "decided" else "",
-        "result": read(state.value).result_digest.hex() if state is not None and certificate is not None else "",
+        "result": read(state.value, state.format).result_digest.hex()
+        if state is not None and certificate is not None
+        else "",
         "certificate": None
         if certificate is None
         else {"iteration": certificate.iteration, "signers": [signer for signer, _ in certificate.signatures]},

@@ -35,7 +35,7 @@ def test_a_dry_run_only_estimates(tmp_path):
 @pytest.mark.parametrize(
     ("column", "told", "not_told"),
     [
-        ("answer", "does 'qa' receive its state", "warning"),
+        ("answer", "does 'qa' receive its state", "--map"),
         ("gold", "is it 'gold'? --map answer=gold", "receive its state"),
     ],
 )
@@ -55,5 +55,5 @@ def test_a_selection_without_proof_is_still_written(tmp_path, monkeypatch):
     done = CliRunner().invoke(select, ["qa", str(data), "--out", str(out)])
     (message,) = [line for line in done.stderr.splitlines() if str(out) in line]
     assert message.startswith(f"{out} has the demos but no proof")
-    assert "3 nodes are too few" in message
+    assert "NOT AGREED BY THE MESH; one node selected these demos, because 3 nodes are too few" in done.stderr
     assert json.loads(out.read_text()) == {"demos": ALONE["demos"]}

@@ -35,7 +35,8 @@ RULES = {
     ("program", "POST"): "/programs/{name}",
     ("admin", "GET"): "/backup /invitations /members/{member}/{report} /models/keys",
     ("admin", "POST"): """
-        /advice /app/push /app/rollback /call /demos /ecosystems/restart /evaluate /event /leave /query /raft /reload
+        /advice /app/push /app/rollback /call /demos /demos/cancel
+        /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
         /detached-runs /detached-runs/{run}/{action} /jobs
         /programs/{name}/check-budget /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback

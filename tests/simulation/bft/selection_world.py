@@ -34,6 +34,8 @@ STYLES = ("invert", "praise", "most", "least", "random", "copy", "switch", "with
 class SelectionWorld(World):
     """A selection round. `log` is the final command log; `replicas` holds each validator's current state."""
 
+    opening, showing = OpenRound, Show
+
     log: list[Command] = field(default_factory=list)
     refused: list[str] = field(default_factory=list)
 
@@ -42,7 +44,7 @@ class SelectionWorld(World):
         self.rules = Rules("qa", self.rng.choice((1, 3, 5, 8)), Weights(diversity=self.rng.choice((0, 100, 900))))
         self.leader_copy = Rounds(self.keys.verify)
         self.round_id = f"round {self.seed}"
-        self._append(OpenRound(self.round_id, "mesh", dict(self.round.validators), self.rules))
+        self._append(self.opening(self.round_id, "mesh", dict(self.round.validators), self.rules))
         assert self.state.round == self.round
         self.styles = {liar: self.rng.choice(STYLES) for liar in self.liars}
         self._accepted: dict[bytes, bool] = {}
@@ -178,14 +180,14 @@ class SelectionWorld(World):
             case "absent" | "withhold":
                 return
             case "switch":  # reveal scores that differ from the commitment
-                self._append(Show(self.round_id, self._reveal(name, (SCALE,) * len(self.state.merged))))
+                self._append(self.showing(self.round_id, self._reveal(name, (SCALE,) * len(self.state.merged))))
             case "copy":  # copy another validator's scores and salt
                 known = next(iter(self.state.reveals), None)
                 if known is not None:
-                    self._append(Show(self.round_id, msgspec.structs.replace(known, node_id=name)))
+                    self._append(self.showing(self.round_id, msgspec.structs.replace(known, node_id=name)))
             case "late":
                 self._append(self._commit(reveals[name]))
-        self._append(Show(self.round_id, reveals[name]))
+        self._append(self.showing(self.round_id, reveals[name]))
 
     # The vote.
 
@@ -219,7 +221,7 @@ class SelectionWorld(World):
         """Return a valid value or one of several invalid ones."""
         del iteration
         value = self._valid()
-        honest = read(value)
+        honest = read(value, self.state.format)
         reveals = list(honest.reveals)
         match self.rng.randrange(6):
             case 0:
@@ -244,9 +246,17 @@ class SelectionWorld(World):
 
     # Checks.
 
+    def judge_scores(self, chosen, positions) -> list[str]:
+        given = ([scores[position] for scores in self.honest_scores.values()] for position in positions)
+        return [
+            f"a score of {one.quality} lies outside what honest validators gave: {honest}"
+            for one, honest in zip(chosen, given, strict=True)
+            if not min(honest) <= one.quality <= max(honest)
+        ]
+
     def judge_value(self, value: bytes) -> list[str]:
         """Return the guarantees that a decided value violates."""
-        agreement = read(value)
+        agreement = read(value, self.state.format)
         merged = self.state.merged
         position_of = {one.digest: positions for positions, one in enumerate(merged)}
         wrong = []
@@ -261,10 +271,7 @@ class SelectionWorld(World):
             chosen = check_proof(proof, self.keys.verify)
         except ValueError as error:
             return [f"the proof is invalid: {error}"]
-        for one in chosen:
-            honest_scores = [scores[position_of[one.digest]] for scores in self.honest_scores.values()]
-            if not min(honest_scores) <= one.quality <= max(honest_scores):
-                wrong.append(f"a score of {one.quality} lies outside what honest validators gave: {honest_scores}")
+        wrong += self.judge_scores(chosen, tuple(position_of[one.digest] for one in chosen))
         counted = [tokens_of(one.demo) for one in chosen]
         for position, tokens in enumerate(counted):
             if any(similarity(tokens, other) >= self.rules.weights.near_duplicate for other in counted[:position]):
@@ -284,8 +291,8 @@ def _encoded(agreement: Agreement, **changes: object) -> bytes:
     return msgspec.msgpack.encode(msgspec.structs.replace(agreement, **changes))
 
 
-def run_selection(seed: int, make: Callable[..., Simplex] = Simplex) -> SelectionWorld:
+def run_selection(seed: int, make: Callable[..., Simplex] = Simplex, kind=SelectionWorld) -> SelectionWorld:
     """Run and check one seed; `violations` is empty on success."""
-    world = SelectionWorld(seed, make)
+    world = kind(seed, make)
     world.run()
     return world

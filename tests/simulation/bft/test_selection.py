@@ -14,6 +14,7 @@ import consensus.selection.agreement as agreement
 import consensus.selection.choice as choice
 import consensus.selection.scores as scores
 from consensus.selection.choice import Weights
+from tests.simulation.bft.ranking_world import RankingWorld
 from tests.simulation.bft.selection_world import STYLES, SelectionWorld, run_selection
 
 SEEDS = int(os.environ.get("SEEDS", "20"))
@@ -23,9 +24,10 @@ ENOUGH_TO_CATCH = 100
 
 
 @pytest.mark.parametrize("first", range(FIRST_SEED, FIRST_SEED + SEEDS, CHUNK))
-def test_honest_validators_agree_and_scores_stay_in_the_honest_range(first: int) -> None:
+@pytest.mark.parametrize("kind", [RankingWorld, SelectionWorld])
+def test_honest_validators_agree_and_scores_stay_in_the_honest_range(first: int, kind) -> None:
     for seed in range(first, min(first + CHUNK, FIRST_SEED + SEEDS)):
-        world = run_selection(seed)
+        world = run_selection(seed, kind=kind)
         assert not world.violations, (
             f"seed {seed}: {world.violations}; replay: SEEDS=1 FIRST_SEED={seed} pytest {__file__}"
         )
@@ -45,6 +47,11 @@ def test_seeds_cover_every_byzantine_style_and_rejection() -> None:
 
 
 # Mutations that the simulation must detect.
+
+
+def test_the_simulation_catches_a_winner_that_one_validator_can_choose(monkeypatch) -> None:
+    monkeypatch.setattr(agreement, "winner", lambda rankings: max(sum(rankings, ()), key=lambda one: one.score))
+    assert any(run_selection(seed, kind=RankingWorld).violations for seed in range(ENOUGH_TO_CATCH))
 
 
 def _anything_goes(*_: object, **__: object) -> None:

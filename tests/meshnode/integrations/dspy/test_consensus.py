@@ -166,9 +166,21 @@ def test_falls_back_to_local_bootstrap_with_a_reason(mesh: meshnode.BlockingMesh
         optimizer = other.DemoConsensus(metric="said_something", k=2, max_labeled_demos=0)
         compiled = optimizer.compile(other.remote("unknown_to_the_nodes"), trainset=TRAIN[:4])
     assert compiled.demo_selection.decided == "local"
-    assert "has the program" in compiled.demo_selection.reason
+    assert "nodes with the program, and 0 answered" in compiled.demo_selection.reason
+    assert compiled.demo_selection.scores == [1.0, 1.0]
     assert compiled.demo_selection.proof is None
     assert [demo["answer"] for demo in demos_of(compiled)[REPLY]]
+
+
+def test_examples_that_cannot_be_sent_are_selected_and_scored_here(mesh: meshnode.BlockingMesh, model: Model) -> None:
+    train = [one.copy(source=object()) for one in TRAIN[:6]]
+    with dspy.context(lm=a_model(model)):
+        chosen = (
+            mesh.DemoConsensus(metric=said_something, k=2)
+            .compile(mesh.remote("two_steps"), trainset=train)
+            .demo_selection
+        )
+    assert (chosen.decided, chosen.scores) == ("local", [1.0, 1.0])
 
 
 def test_compile_errors_explain_the_cause(mesh: meshnode.BlockingMesh) -> None:

@@ -43,3 +43,14 @@ def color() -> Callable[..., dict[str, Any]]:
         return {"answer": "unknown"}
 
     return run
+
+
+@app.program("paid")
+def paid() -> Callable[..., dict[str, Any]]:
+    """Like "color", but each run pays for a request."""
+
+    def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
+        session.models.chat("gpt-4o", str([inputs, state]), max_tokens=5)
+        return color()(inputs, session, state)
+
+    return run

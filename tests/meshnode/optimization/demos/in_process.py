@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from consensus.bft.messages import digest_of
 from consensus.machines.composite import Machine
+from consensus.machines.formats import NEWEST
 from consensus.raft import client_sessions as clients
 from meshnode.core.node_identity import node_id_of, verify
 from meshnode.errors import MeshTimeout, UnknownMethod
@@ -41,6 +42,10 @@ class InProcessMesh:
     def members(self):
         return [one.me for one in self.everyone.values()]
 
+    async def watch(self):
+        """Evaluations also poll the members."""
+        yield await asyncio.Event().wait()
+
     def serve(self, kind, responder):
         self.handlers[kind] = responder
 
@@ -56,7 +61,7 @@ class InProcessMesh:
         if not self.is_silent and not self.everyone[peer].is_silent:
             self.everyone[peer].handlers[type(message)](message, Caller(self.me.node_id, 0))
 
-    async def request(self, peer, message, *, timeout_s):
+    async def request(self, peer, message, *, timeout_s=30.0):
         other = self.everyone[peer]
         if type(message) not in other.handlers:
             raise UnknownMethod(message.command)
@@ -78,9 +83,18 @@ def form(names, program: str, worker: Callable) -> dict[str, InProcessMesh]:
     state = InstantState()
     state.machine = Machine(verify=verify)  # one that takes part in rounds
     state.machine.apply(1, clients.encode(clients.Open()))
+    state.machine.format = NEWEST
     meshes: dict[str, InProcessMesh] = {}
     for name in names:
-        me = Member(name=name, node_id=name, state="alive", address="", programs=frozenset({program}), slots=SLOTS)
+        me = Member(
+            name=name,
+            node_id=name,
+            state="alive",
+            address="",
+            programs=frozenset({program}),
+            slots=SLOTS,
+            format=NEWEST,
+        )
         meshes[name] = InProcessMesh(me, state, meshes)
         meshes[name].serve(RunTask, worker)
     return meshes

@@ -21,12 +21,11 @@ from consensus.machines.rounds import RoundState
 from consensus.selection.agreement import read
 from consensus.selection.candidates import Merged, merge
 from consensus.selection.choice import Weights
-from consensus.selection.scores import SCALE
+from consensus.selection.ranking import Ranked
 from meshnode.cli.optimize.demos import demos
 from meshnode.optimization.demos import RoundProgress, Selection, of_proof
 from meshnode.optimization.demos.journal import SignedMessageLog, SignedMessages
 from meshnode.optimization.demos.progress import describe
-from meshnode.optimization.demos.round_spec import split
 from meshnode.optimization.demos.validator import Validator
 from meshnode.programs.app import load_app
 from tests.meshnode.nodes import Nodes
@@ -39,8 +38,8 @@ DEADLINE_S = 120.0  # reached on failure only
 class Liar(Validator):
     """A Byzantine validator that inflates bad scores and equivocates in the vote."""
 
-    async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
-        return tuple(SCALE - score for score in await super().score(merged, k))
+    async def score(self, merged: Sequence[Merged], k: int) -> tuple[Ranked, ...]:
+        return tuple(Ranked(one.demos, 1e9 * (1 - one.score)) for one in await super().score(merged, k))
 
     async def send(self, peer: str, message: Message) -> None:
         state = self.state
@@ -115,10 +114,9 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
 def _check_that_no_lie_moved_a_score(chosen: Selection, liar: str) -> None:
     assert chosen.proof is not None
     demos = [msgspec.json.decode(one.demo) for one in merge(chosen.proof.candidates)]
-    honest = [reveal.scores for reveal in read(chosen.proof.value).reveals if reveal.node_id != liar]
-    for demo, score in zip(chosen.demos, chosen.scores, strict=True):
-        reported = [scores[demos.index(demo)] for scores in honest]
-        assert min(reported) <= round(score * SCALE) <= max(reported)
+    honest = [reveal.ranked[0] for reveal in read(chosen.proof.value, 3).reveals if reveal.node_id != liar]
+    assert all([demos[position] for position in best.demos] == chosen.demos for best in honest)
+    assert min(best.score for best in honest) - 1e-6 <= chosen.scores[0] <= max(best.score for best in honest) + 1e-6
 
 
 def _check_progress(
@@ -205,13 +203,3 @@ def test_signed_messages_are_recovered_and_a_torn_line_is_dropped(tmp_path: Path
     log.add(Persist(3, Phase.DUMMY, bytes(32)))
     assert SignedMessageLog(path).read().ballots == [*both, Persist(3, Phase.DUMMY, bytes(32))], "the torn line is gone"
     assert SignedMessageLog(None).read() == SignedMessages()
-
-
-@pytest.mark.parametrize("count", [1, 2, 5, 40])
-def test_demos_and_held_out_examples_are_apart_and_the_same_everywhere(count: int) -> None:
-    rows = examples(count)
-    source, held_out = split(rows, "round")
-    assert (source, held_out) == split(rows, "round")
-    assert source
-    assert held_out
-    assert count == 1 or not set(source) & set(held_out)

@@ -8,63 +8,68 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
+import pytest
 
 from consensus.bft.messages import Status
 from consensus.selection.candidates import Candidate, merge
 from consensus.selection.choice import Chooser, Weights
-from consensus.selection.scores import SCALE
 from meshnode.core.serialization import pack, unpack
-from meshnode.errors import Overloaded, WorkerCrashed
-from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.errors import Overloaded
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member
 from meshnode.optimization.demos.journal import SignedMessageLog
 from meshnode.optimization.demos.program_runner import CandidateRunner
 from meshnode.optimization.demos.provenance import encode_demo
+from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, RoundSpec
 from meshnode.optimization.demos.trace import steps_of
 from meshnode.optimization.demos.validator import MAX_IN_FLIGHT, Validator
+from tests.meshnode.optimization.demos.in_process import form
 
 Answer = Callable[[Mapping[str, Any], Mapping[str, Any]], Any]  # (example, state) -> prediction with its score
 
 
+EXAMPLES = [{"text": f"t{number}", "answer": f"a{number}"} for number in range(12)]
+NEVER = 1e12
+
+
 class Workers:
-    """A mesh of one node; `busy`: how often each run is refused first."""
+    """The workers of one node; `busy`: how often each run is refused first."""
 
     def __init__(self, answer: Answer, busy: int = 0) -> None:
-        self.me = Member(name="n1", node_id="n1", state="alive", address="", slots=1)
         self._answer = answer
         self._busy = busy
         self.asked = Counter[bytes]()
         self.states: list[Mapping[str, Any]] = []
 
-    async def request(self, _peer: str, message: RunTask, *, timeout_s: float) -> TaskReply:
-        assert timeout_s > message.timeout_s
+    def __call__(self, message: RunTask, _caller) -> TaskReply:
         key = message.example + (message.state or b"")
         self.asked[key] += 1
         if self.asked[key] <= self._busy:
             raise Overloaded("no slot", retry_after_s=0.001)
-        state = msgspec.json.decode(message.state) if message.state else {}
-        self.states.append(state)
-        prediction, score = self._answer(unpack(message.example), state)
+        self.states.append(msgspec.json.decode(message.state or b"{}"))
+        prediction, score = self._answer(unpack(message.example), self.states[-1])
+        if prediction is None:
+            return TaskReply(error=TaskError("ValueError", "cannot parse"))
         return TaskReply(pack(prediction), score if message.metric is not None else None)
 
 
-def bench(workers: Workers, count: int = 12, **options: Any) -> CandidateRunner:
-    examples = [{"text": f"t{number}", "answer": f"a{number}"} for number in range(count)]
-    return CandidateRunner(workers, RoundSpec("r1", "p", "exact", pack(examples), 60.0, **options))  # type: ignore[arg-type] # a stand-in
+async def bench(workers: Workers, **options: Any) -> CandidateRunner:
+    runner = CandidateRunner(
+        form(["n1"], "p", workers)["n1"], RoundSpec("r", "p", "exact", pack(EXAMPLES), 60, **options)
+    )
+    await runner.prepare(2)
+    runner.data.sources, runner.data.scored = EXAMPLES[:6], EXAMPLES[6:]
+    workers.states.clear()
+    return runner
 
 
-def plain(number: int) -> bytes:
-    """An example of the training set as a demo."""
-    return encode_demo({"text": f"t{number}", "answer": f"a{number}"})
-
-
-def soon(seconds: float = 60.0) -> float:
-    return asyncio.get_running_loop().time() + seconds
-
-
-async def scores_of(runner: CandidateRunner, merged: Any, k: int, seconds: float = 60.0) -> tuple[int, ...]:
-    return await runner.scores(merged, Chooser(merged, k, Weights()), soon(seconds))
+async def ranking(runner: CandidateRunner, *demos: Any, seconds: float = 60.0):
+    merged = merge(Candidate(encode_demo(demo), b"[]", "n1") for demo in demos)
+    try:
+        return await runner.rank(merged, Chooser(merged, 2, Weights()), asyncio.get_running_loop().time() + seconds)
+    finally:
+        await runner.wait_closed()
 
 
 def right(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
@@ -73,90 +78,57 @@ def right(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
 
 async def test_overloaded_worker_is_retried_without_lowering_the_score() -> None:
     workers = Workers(right, busy=2)
-    one = bench(workers)
-    merged = merge([Candidate(plain(0), b"[]", "n1")])
-    assert await scores_of(one, merged, 2) == (SCALE,)
+    assert [one.score for one in await ranking(await bench(workers), EXAMPLES[0])] == [1.0]
     assert set(workers.asked.values()) == {3}
 
 
-async def test_a_run_that_did_not_end_in_time_does_not_count_and_one_that_failed_does() -> None:
-    def scripted(_example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
-        if len(workers.states) > 2:
-            raise Overloaded("no slot, ever")
-        if len(workers.states) == 2:
-            raise WorkerCrashed("gone")
-        return {}, 1.0
-
-    workers = Workers(scripted)
-    one = bench(workers)
-    merged = merge([Candidate(plain(0), b"[]", "n1")])
-    assert await scores_of(one, merged, 2, 1.0) == (SCALE // 2,)
-    assert (one.is_cut_short, one.error) == (True, "gone")
+async def test_a_run_that_failed_counts_as_zero() -> None:
+    workers = Workers(lambda example, _: (None, None) if example in EXAMPLES[6:9] else ({}, 1.0))
+    assert [one.score for one in await ranking(await bench(workers), EXAMPLES[0])] == [0.5]
 
 
-async def test_validators_of_one_program_come_to_the_same_scores() -> None:
-    def some(example: Mapping[str, Any], state: Mapping[str, Any]) -> Any:
-        return {}, sum(int(one["text"][1:]) for one in (example, *state["demos"])) % 7 / 8
-
-    merged = merge([Candidate(plain(number), b"[]", "n1") for number in range(10)])
-    first, second = [await scores_of(bench(Workers(some)), merged, 4) for _ in range(2)]
-    assert first == second
-    assert len(set(first)) > 1
+async def test_demo_that_is_mislabeled_or_from_the_scoring_set_is_never_shown() -> None:
+    workers, more = Workers(right), {**EXAMPLES[2], "why": "so"}
+    await ranking(await bench(workers), {"answer": "a1", "text": "t0"}, EXAMPLES[7], more)
+    assert {encode_demo(demo) for state in workers.states for demo in state["demos"]} == {encode_demo(more)}
 
 
-async def test_demo_contradicting_the_training_set_scores_zero_and_is_never_shown() -> None:
-    lie = b'{"answer":"a1","text":"t0"}'
-    more = b'{"answer":"a2","text":"t2","why":"so"}'
-    workers = Workers(right)
-    merged = merge([Candidate(demo, b"[]", "n1") for demo in (lie, more, plain(3))])
-    scores = await scores_of(bench(workers), merged, 2)
-    assert [score == 0 for score in scores] == [one.demo == lie for one in merged]
-    assert all({"answer": "a1", "text": "t0"} not in state["demos"] for state in workers.states)
+@pytest.mark.parametrize(("good", "bad"), [(0.5, 0.4), (5, 1), (-1, -9)])
+async def test_good_runs_become_demos_and_the_others_stay_bare_examples(good, bad) -> None:
+    def some(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
+        return None if example["text"] == "t1" else {"why": "so"}, good if example["text"] == "t2" else bad
 
-
-async def test_successful_runs_come_before_bare_examples() -> None:
-    def some(example: Mapping[str, Any], state: Mapping[str, Any]) -> Any:
-        if BOOTSTRAP in state:
-            return {}, 0.0  # a plain program does not know what that is
-        if example["text"] == "t1":
-            raise WorkerCrashed("gone")
-        return {"why": "so"}, 0.5 if example["text"] == "t2" else 0.4
-
-    found = await bench(Workers(some)).demos([1, 2, 3], 3, soon())
-    texts = [msgspec.json.decode(demo) for demo, _ in found]
-    assert texts[0] == {"text": "t2", "answer": "a2", "why": "so"}
-    (step,) = steps_of(found[0][1])
-    assert step == {"inputs": {"text": "t2", "answer": "a2"}, "outputs": {"why": "so"}, "score": 0.5}
-    assert [steps_of(trace) for _, trace in found[1:]] == [[], []], "no run"
-    assert sorted(text["text"] for text in texts[1:]) == ["t1", "t3"]
-    assert all("why" not in text for text in texts[1:])
+    found = await (await bench(Workers(some))).demos([1, 2, 3], NEVER)
+    assert [msgspec.json.decode(demo) for demo, _ in found] == [EXAMPLES[1], {**EXAMPLES[2], "why": "so"}, EXAMPLES[3]]
+    step = {"inputs": EXAMPLES[2], "outputs": {"why": "so"}, "score": good}
+    assert [steps_of(trace) for _, trace in found] == [[], [step], []]
 
 
 async def test_a_dspy_program_makes_its_own_demos_from_the_state_it_is_given() -> None:
-    def dspy_like(example: Mapping[str, Any], state: Mapping[str, Any]) -> Any:
-        wanted = state[BOOTSTRAP]
-        assert (wanted["metric"], wanted["threshold"]) == ("exact", None)
-        assert len(wanted["labelled"]) == 2
-        good = example["text"] != "t3"
-        return {BOOTSTRAPPED: {"step": dict(example)} if good else None}, None
-
-    workers = Workers(dspy_like)
-    one = bench(workers, threshold=None, labelled=2, state=b'{"step":{"signature":"s"}}')
-    found = await one.demos([1, 2, 3], 3, soon())
-    texts = [msgspec.json.decode(demo) for demo, _ in found]
-    assert sorted(text["step"]["text"] for text in texts[:2]) == ["t1", "t2"]
-    assert texts[2] == {"text": "t3", "answer": "a3"}
-    assert all(state["step"] == {"signature": "s"} for state in workers.states)
-    assert len(workers.states) == 3, "each example once"
+    workers = Workers(lambda example, _: ({BOOTSTRAPPED: {"step": example} if example["text"] != "t3" else None}, 1))
+    one = await bench(workers, threshold=None, labelled=2, state=b'{"step":{"signature":"s"}}')
+    found = [msgspec.json.decode(demo) for demo, _ in await one.demos([1, 2, 3], NEVER)]
+    assert found == [{"step": EXAMPLES[1]}, {"step": EXAMPLES[2]}, EXAMPLES[3]]
+    wanted = {"metric": "exact", "threshold": None, "labelled": EXAMPLES[:2]}
+    assert workers.states == [{"step": {"signature": "s"}, "demos": [], BOOTSTRAP: wanted}] * 3, "each example once"
 
 
-class Deaf(Workers):
+@pytest.mark.parametrize("count", [1, 2, 8, 400])
+def test_no_input_is_both_a_source_and_scored_and_a_rare_label_is_a_source(count: int) -> None:
+    rows = [{"id": n, "text": f"t{n // 2}", "answer": "rare" if n < 2 else "usual"} for n in range(2 * count)]
+    data = RoundData(RoundSpec("r", "p", "exact", pack(rows), 60), 4)
+    assert data.scored
+    assert count == 1 or not {one["text"] for one in data.sources} & {one["text"] for one in data.scored}
+    assert count == 2 or "rare" in {one["answer"] for one in data.sources}
+
+
+class Deaf:
     """No peer acknowledges any message."""
 
     casts = 0
 
     def __init__(self) -> None:
-        super().__init__(right)
+        self.me = Member(name="n1", node_id="n1", state="alive", address="")
         self.other = asyncio.Event()  # the second peer was sent to
 
     async def cast(self, peer: str, _message: Any) -> None:

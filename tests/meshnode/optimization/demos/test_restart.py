@@ -66,7 +66,7 @@ async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nod
     finally:
         selection.cancel()
     assert (chosen.decided, chosen.reason) == ("mesh", "")
-    assert before.reveal in read(chosen.proof.value).reveals
+    assert before.reveal in read(chosen.proof.value, 3).reveals
     after = signed_in(tmp_path / "n4")
     assert (after.submission, after.reveal) == (before.submission, before.reveal)
     check_consistent(after.ballots)

@@ -12,18 +12,17 @@ import pytest
 
 from consensus.selection.choice import Weights
 from meshnode.core.serialization import pack, unpack
-from meshnode.errors import InvalidInput, RemoteError
+from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.estimate import estimated_runs
-from meshnode.optimization.demos.set_search import Run
+from meshnode.optimization.demos.sequence_search import Run
 from meshnode.optimization.demos.shared_scoring import ScoreRuns, accepted, missing_reports
 from tests.meshnode.optimization.demos.app import color, examples
 from tests.meshnode.optimization.demos.in_process import form, keys_of
 from tests.simulation.replication.loop import VirtualLoop, run
 
-TRAIN = examples(8)
-ROUND_ID = "0" * 32
+TRAIN = examples(24)
 
 
 class InlineLoop(VirtualLoop):
@@ -31,11 +30,6 @@ class InlineLoop(VirtualLoop):
         future = self.create_future()
         future.set_result(func(*args))
         return future
-
-
-@pytest.fixture(autouse=True)
-def _same_round(monkeypatch):
-    monkeypatch.setattr("meshnode.optimization.demos.select.secrets.token_hex", lambda _: ROUND_ID)
 
 
 class World:
@@ -59,12 +53,12 @@ class World:
         self.on_run()
         await asyncio.sleep(self.run_s)
         example, state = unpack(task.example), msgspec.json.decode(task.state or b"{}")
-        if self.phase and "demos" in state:
+        if state.get("demos") and task.options.cache:
             self.scoring_runs[task.example, task.state] += 1
         prediction = color()(example, state=state)
         return TaskReply(pack(prediction), float(prediction["answer"] == example["answer"]), seconds=self.run_s)
 
-    def select(self, **options):
+    def select(self, train=TRAIN, **options):
         found = []
 
         def report(progress):
@@ -72,7 +66,7 @@ class World:
 
         async def select():
             found.append(
-                await self.services[0].select("color", TRAIN, k=3, weights=Weights(), on_progress=report, **options)
+                await self.services[0].select("color", train, k=3, weights=Weights(), on_progress=report, **options)
             )
             self.seconds = loop.time() - started
 
@@ -111,14 +105,13 @@ def test_one_faulty_scorer_in_four_changes_nothing(fault):
     async def score(request, caller):
         if fault == "never responds":
             await asyncio.Event().wait()
-        return [(1_000_000 - one if fault == "lies" else -1) for one in await honest(request, caller)]
+        found = await honest(request, caller)
+        return {at: 1e9 * (1 - score) if fault == "lies" else float("nan") for at, score in found.items()}
 
     if fault == "is an earlier release":
         del faulty.handlers[ScoreRuns]
     elif fault == "fails":
-        faulty.serve(
-            RunTask, lambda task, caller: (down if b'"demos"' in (task.state or b"") else world.work)(task, caller)
-        )
+        faulty.serve(RunTask, lambda *given: (down if world.phase == "commitments" else world.work)(*given))
     else:
         faulty.serve(ScoreRuns, score)
     chosen = world.select()
@@ -134,7 +127,7 @@ def test_a_dead_validator_is_not_waited_for(phase):
     assert world.seconds < 8, "the grace period of a slow validator is 10 s"
 
 
-def test_the_default_deadline_allows_all_runs_of_a_slow_model():
+def test_without_a_deadline_a_slow_model_makes_all_runs():
     fast, slow = World(2), World(2, run_s=8)
     chosen = slow.select()
     assert (chosen.decided, chosen.warning, chosen.digest) == ("mesh", "", fast.select().digest)
@@ -145,22 +138,82 @@ def test_the_default_deadline_allows_all_runs_of_a_slow_model():
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_short_deadline_reports_the_runs_that_it_leaves_out(nodes):
     world = World(nodes, run_s=2)
-    chosen = world.select(deadline_s=30)
+    chosen = world.select(deadline_s=50)
     assert chosen.warning
     assert len(chosen.demos) == 3
-    assert world.seconds <= 30
+    assert world.seconds <= 50
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4])
-@pytest.mark.parametrize("goes_down", ["at the start", "after the probe"])
-def test_nothing_is_certified_if_every_run_fails(nodes, goes_down):
+def test_nothing_is_certified_if_every_run_fails(nodes):
     world = World(nodes)
     for mesh in world.meshes:
-        mesh.serve(RunTask, lambda *given: (down if world.phase or goes_down == "at the start" else world.work)(*given))
+        mesh.serve(RunTask, down)
     with pytest.raises(RemoteError, match="ConnectionError: the model server is down"):
         world.select()
-    state = world.meshes[0].state.machine.rounds.get(ROUND_ID)
-    assert state is None or not state.commitments
+    assert not any(state.commitments for state in world.meshes[0].state.machine.rounds)
+
+
+@pytest.mark.parametrize(("nodes", "kind"), [(1, "ConnectionError"), (3, "KeyError"), (4, "ConnectionError")])
+def test_an_outage_is_waited_out_whatever_its_error(nodes, kind):
+    world, began = World(nodes), []
+
+    async def work(task, caller):
+        now = asyncio.get_running_loop().time()
+        began.extend([now] * (not began and world.scoring_runs.total() > 10))
+        return (
+            TaskReply(error=TaskError(kind, "down"))
+            if began and now < began[0] + 90
+            else await world.work(task, caller)
+        )
+
+    for mesh in world.meshes:
+        mesh.serve(RunTask, work)
+    assert world.select().digest == World(nodes).select().digest
+    assert world.seconds > 90
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 4])
+def test_a_used_up_budget_is_never_a_score(nodes):
+    world, spent = World(nodes), TaskReply(error=TaskError("BudgetUsedUp", "no money", code=BudgetUsedUp.code))
+    for mesh in world.meshes:
+        mesh.serve(RunTask, lambda *given: spent if world.scoring_runs.total() > 20 else world.work(*given))
+    with pytest.raises(BudgetUsedUp, match="no money"):
+        world.select()
+    assert not any(state.commitments for state in world.meshes[0].state.machine.rounds)
+
+
+@pytest.mark.parametrize(("nodes", "unable", "after"), [(3, 0, 0), (3, 1, 0), (4, 0, 0), (3, 1, 12)])
+def test_a_validator_without_the_model_abstains(nodes, unable, after):
+    world = World(nodes)
+    mesh = world.meshes[unable]
+    mesh.serve(RunTask, lambda *given: (down if mesh.runs > after else world.work)(*given))
+    chosen = world.select(examples(60))
+    assert (chosen.decided, chosen.held_out.failed) == ("mesh", 0)
+    assert f"{mesh.me.name} abstained" in chosen.warning
+    assert mesh.me.node_id not in dict(chosen.proof.certificate.signatures)
+
+
+def test_the_runs_of_a_loaded_node_are_not_repeated():
+    world = World(3)
+
+    async def slowly(*given):
+        await asyncio.sleep(20)
+        return await world.work(*given)
+
+    world.meshes[1].serve(RunTask, slowly)
+    assert world.select().digest == World(3).select().digest
+    assert set(world.scoring_runs.values()) == {1}
+
+
+def test_the_seed_decides_and_the_test_examples_play_no_part():
+    world, train = World(3), examples(60)
+    chosen = world.select(train)
+    assert chosen.demos == World(3, run_s=1).select(train).demos != World(3).select(train, seed=1).demos
+    runs = Counter(example for example, _ in world.scoring_runs)
+    assert list(runs.values()).count(1) == chosen.held_out.examples >= 10
+    assert chosen.held_out.base_score == 0 < chosen.held_out.interval[0] < chosen.held_out.score
+    assert sum(mesh.runs for mesh in world.meshes) <= estimated_runs(60, 3, 3)
 
 
 def test_a_request_for_an_unknown_candidate_is_rejected():
@@ -170,7 +223,7 @@ def test_a_request_for_an_unknown_candidate_is_rejected():
     async def score(request, caller):
         for wrong in (Run(0, (-1,)), Run(len(TRAIN), (0,))):
             with pytest.raises(InvalidInput) as raised:
-                await honest(ScoreRuns(ROUND_ID, [wrong]), caller)
+                await honest(ScoreRuns(request.round_id, [wrong]), caller)
             errors.append(raised.value)
         return await honest(request, caller)
 

@@ -29,7 +29,7 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
         line = "demos select color train.jsonl -k 4 --out out.json --json"
         done = await command.run(*line.split())
     assert (done.json["decided"], done.json["fault_tolerance"]) == ("mesh", "crash-tolerant")
-    runs = sum(node.health()["workers"]["done"] for node in (one, two))
+    runs = sum(node.health()["workers"]["done"] for node in (one, two)) - 1  # one task only describes the program
     estimate = estimated_runs(24, 2, 4)
     assert done.err.startswith(f"estimate: up to {estimate} program runs on 2 ")
     assert estimate / 3 < runs <= estimate

@@ -1,0 +1,151 @@
+"""SmolLM2 as a few-shot classifier, fast enough for one CPU core. Needs torch, safetensors and tokenizers.
+
+A model server would compute each prompt on its own. Here the prompts of a batch form a tree of tokens, so that a shared
+prefix is computed once, and only the labels' logits are computed. Answers are saved, so a benchmark can be resumed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sqlite3
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+
+import torch
+from huggingface_hub import snapshot_download
+from safetensors.torch import load_file
+from tokenizers import Tokenizer
+from torch.nn import functional
+
+from benchmarks.demos.public_tasks import Example
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+BATCH = 32
+CACHED_PREFIXES = 96
+
+Tokens = tuple[int, ...]
+Cache = list[tuple[torch.Tensor, torch.Tensor]]  # the keys and values of each layer
+
+
+class Llama:
+    """The forward pass of a Llama model with tied embeddings."""
+
+    def __init__(self, folder: Path) -> None:
+        torch.set_num_threads(1)
+        config = json.loads((folder / "config.json").read_text())
+        self._dtype = torch.bfloat16 if torch.cpu._is_avx512_bf16_supported() else torch.float32
+        self._weights = load_file(folder / "model.safetensors")
+        self.embeddings = self._weights["model.embed_tokens.weight"].float()
+        self._heads, self._kv_heads = config["num_attention_heads"], config["num_key_value_heads"]
+        self._width, self._epsilon = config["hidden_size"] // self._heads, config["rms_norm_eps"]
+        self._frequencies = config["rope_theta"] ** -(torch.arange(0, self._width, 2) / self._width)
+        self._layers = [self._layer(f"model.layers.{number}.") for number in range(config["num_hidden_layers"])]
+
+    def _layer(self, prefix: str) -> list[torch.Tensor]:
+        def fused(*names: str) -> torch.Tensor:
+            matrix = torch.cat([self._weights[f"{prefix}{name}_proj.weight"] for name in names])
+            return torch.ops.mkldnn._reorder_linear_weight(matrix.to(self._dtype), 128)
+
+        norms = [self._weights[f"{prefix}{name}_layernorm.weight"].float() for name in ("input", "post_attention")]
+        attention = [fused("self_attn.q", "self_attn.k", "self_attn.v"), fused("self_attn.o")]
+        return [*norms, *attention, fused("mlp.gate", "mlp.up"), fused("mlp.down")]
+
+    def _linear(self, rows: torch.Tensor, matrix: torch.Tensor) -> torch.Tensor:
+        return torch.ops.mkldnn._linear_pointwise(rows.to(self._dtype), matrix, None, "none", [], "")
+
+    def _norm(self, rows: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+        return functional.rms_norm(rows, weight.shape, weight, self._epsilon)
+
+    @torch.inference_mode()
+    def extend(self, cache: Cache, branches: Sequence[Tokens]) -> tuple[torch.Tensor, Cache]:
+        """Return the last hidden state of each continuation, and a cache that goes on with the first of them."""
+        known = cache[0][0].shape[1] if cache else 0
+        paths = dict.fromkeys(branch[: end + 1] for branch in branches for end in range(len(branch)))
+        row_of = {path: row for row, path in enumerate(paths)}
+        visible = torch.cat([torch.ones(len(paths), known), torch.eye(len(paths))], 1).bool()
+        for path, row in row_of.items():
+            if len(path) > 1:
+                visible[row] |= visible[row_of[path[:-1]]]
+        angles = torch.tensor([known + len(path) - 1 for path in paths])[:, None] * self._frequencies
+        cos, sin = angles.cos().repeat(1, 2), torch.cat([-angles.sin(), angles.sin()], 1)
+        hidden, extended = self.embeddings[[path[-1] for path in paths]], []
+        for number, (first_norm, second_norm, qkv, output, gate_up, down) in enumerate(self._layers):
+            heads = self._linear(self._norm(hidden, first_norm), qkv).view(len(paths), -1, self._width).transpose(0, 1)
+            rotated, values = heads.split([self._heads + self._kv_heads, self._kv_heads])
+            rotated = (rotated * cos + rotated.roll(self._width // 2, 2) * sin).to(self._dtype)
+            queries, keys = rotated.split([self._heads, self._kv_heads])
+            if cache:
+                keys, values = torch.cat([cache[number][0], keys], 1), torch.cat([cache[number][1], values], 1)
+            extended.append((keys, values))
+            mixed = functional.scaled_dot_product_attention(
+                queries[None], keys[None], values[None], visible, enable_gqa=True
+            )
+            hidden += self._linear(mixed[0].transpose(0, 1).flatten(1), output)
+            gate, up = self._linear(self._norm(hidden, second_norm), gate_up).chunk(2, 1)
+            hidden += self._linear(functional.silu(gate) * up, down)
+        ends = hidden[[row_of[branch] for branch in branches]]
+        return self._norm(ends, self._weights["model.norm.weight"].float()), extended
+
+
+class Classifier:
+    """Gives each text its likeliest label. calls, tokens: the prompts so far, and their tokens."""
+
+    def __init__(self, answers: Path) -> None:
+        folder = Path(snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors"]))
+        tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+        self._encode = lru_cache(20_000)(lambda text: tuple(tokenizer.encode(text).ids))
+        self._network = Llama(folder)
+        self._caches: dict[Tokens, Cache] = {}
+        self._saved = sqlite3.connect(answers, isolation_level=None, check_same_thread=False, timeout=60)
+        self._saved.execute("PRAGMA journal_mode = WAL")
+        self._saved.execute("PRAGMA synchronous = OFF")
+        self._saved.execute("CREATE TABLE IF NOT EXISTS answers (prompt PRIMARY KEY, label)")
+        self.calls = self.tokens = 0
+
+    def token_of(self, label: str) -> int:
+        return self._encode(f" {label}")[0]
+
+    def classify(self, labels: Sequence[str], demos: Sequence[Example], texts: Sequence[str]) -> list[str]:
+        prefix = self._encode(
+            f"Label each text with one of: {', '.join(labels)}.\n\n"
+            + "".join(f"{demo['text']} => {demo['answer']}\n" for demo in demos)
+        )
+        prompts = [prefix + self._encode(f"{text} =>") for text in texts]
+        self.calls += len(prompts)
+        self.tokens += sum(map(len, prompts))
+        missing = sorted({prompt for prompt in prompts if self._answer(prompt) is None})
+        for start in range(0, len(missing), BATCH):
+            batch = missing[start : start + BATCH]
+            logits = self._hidden(prefix, batch) @ self._network.embeddings[list(map(self.token_of, labels))].T
+            for prompt, best in zip(batch, logits.argmax(1).tolist(), strict=True):
+                self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (_key(prompt), labels[best]))
+        return [self._answer(prompt) for prompt in prompts]
+
+    def _hidden(self, prefix: Tokens, prompts: Sequence[Tokens]) -> torch.Tensor:
+        """Run prompts on the cache that shares the most tokens with their prefix."""
+        shared, nearest = max(((_common(prefix, one), one) for one in self._caches), default=(0, ()))
+        cache = _first(shared, self._caches.get(nearest, []))
+        hidden, cache = self._network.extend(cache, [prompt[shared:] for prompt in prompts])
+        self._caches.pop(prefix, None)
+        self._caches[prefix] = _first(len(prefix), cache)
+        if len(self._caches) > CACHED_PREFIXES:
+            del self._caches[next(iter(self._caches))]
+        return hidden
+
+    def _answer(self, prompt: Tokens) -> str | None:
+        row = self._saved.execute("SELECT label FROM answers WHERE prompt = ?", (_key(prompt),)).fetchone()
+        return row and row[0]
+
+
+def _first(tokens: int, cache: Cache) -> Cache:
+    return [(keys[:, :tokens], values[:, :tokens]) for keys, values in cache]
+
+
+def _common(one: Tokens, other: Tokens) -> int:
+    return next((at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
+
+
+def _key(prompt: Tokens) -> bytes:
+    return hashlib.sha256(repr(prompt).encode()).digest()

@@ -1,0 +1,97 @@
+"""Prints the progress and the result of a demo selection."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.optimize.report import held_out_pairs
+from meshnode.core.text.terminal_escaping import visible
+from meshnode.errors import MeshError
+
+
+@contextmanager
+def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
+    """Show progress on stderr: one updating line in a terminal, otherwise one line per phase and wait."""
+    from meshnode.optimization.demos.progress import RoundProgress, describe
+
+    is_terminal = sys.stderr.isatty()
+    before = ""
+
+    def show(progress: dict[str, Any]) -> None:
+        nonlocal before
+        if "round" not in progress:  # a detached selection between two coordinators
+            if (waiting := progress.get("waiting")) and waiting != before:
+                print_status(f"{program}: {waiting}")
+                before = waiting
+            return
+        current = RoundProgress(**progress["round"])
+        stage = f"{current.phase} {bool(current.reason)}"
+        if is_terminal:
+            sys.stderr.write(f"\r\x1b[K{visible(f'{program}: {describe(current)}')}")
+        elif stage != before:
+            print_status(f"{program}: {describe(current)}")
+        sys.stderr.flush()
+        before = stage
+
+    try:
+        yield show
+    finally:
+        if is_terminal and before:
+            sys.stderr.write("\n")
+
+
+def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
+    """Write the demos and their proof to `out`, and print them with their warnings. Raises MeshError without demos."""
+    from meshnode.cli.common.output_files import write_result
+
+    try:
+        if out is not None and found["demos"]:
+            write_result(out, json.dumps({"demos": found["demos"], **(found["proof"] or {})}) + "\n")
+    finally:  # a file that cannot be written must not lose the result
+        print_selection(found, as_json=as_json)
+    if warning := found.get("warning"):
+        print_status(f"warning: {warning}")
+    if not found["demos"]:
+        raise MeshError("no demo was selected; check that each example is under 16 KiB, or raise --deadline")
+    if found["proof"] is None:
+        print_status(f"warning: NOT AGREED BY THE MESH; one node selected these demos, because {found['reason']}")
+        if out is not None:
+            print_status(f"{out} has the demos but no proof")
+
+
+def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
+    """Print a `Selection`, given as its JSON."""
+    from meshnode.cli.runs.rows import format_spend
+
+    if as_json:
+        print_json(found)
+        return
+    pairs = {"decided": found["decided"], "digest": found["digest"]}
+    if tolerance := found.get("fault_tolerance"):
+        pairs["tolerance"] = tolerance + (
+            "; tolerating a dishonest node needs four nodes" if "crash" in tolerance else ""
+        )
+    if found["reason"]:
+        pairs["reason"] = found["reason"]
+    if found["proof"] is not None:
+        pairs["validators"] = ", ".join(node_id[:12] for node_id in found["proof"]["validators"])
+    if found.get("held_out"):
+        pairs |= held_out_pairs(found["held_out"], 1, "{:.2f} without demos")
+    elif found.get("run"):
+        pairs["improvement"] = "not measured; a held-out score needs 40 examples, and a --test-share above 0"
+    pairs |= {"spent": format_spend(found["spent"])} if found.get("spent") else {}
+    print_pairs(pairs | ({"run": found["run"]} if found.get("run") else {}))
+    rows = zip(found["scores"], found["proposers"], found["traces"], found["demos"], strict=True)
+    print_table(
+        ("#score", "by", "#steps", "demo"),
+        (
+            (f"{score:.3f}", " ".join(one[:12] for one in by), str(len(trace)), json.dumps(demo, ensure_ascii=False))
+            for score, by, trace, demo in rows
+        ),
+    )

@@ -1,0 +1,100 @@
+"""Demo selection as a run: on hosts made by `up` and `join`, and beside the previous release."""
+
+import json
+import shutil
+import signal
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from tests.acceptance.test_jobs import vendor as vendor
+from tests.acceptance.test_joining import kill_nodes
+from tests.acceptance.test_joining import machines as machines
+from tests.compatibility.releases import code_of
+from tests.compatibility.test_upgrade import Mesh
+from tests.e2e.conftest import get
+from tests.meshnode.optimization.demos import app
+from tests.support.waiting import have_voters, wait_until
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def write_project(folder):
+    shutil.copy(app.__file__, folder / "colors.py")
+    (folder / "train.jsonl").write_text("".join(json.dumps(one) + "\n" for one in app.examples(40)))
+
+
+def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(machines, vendor):
+    first, *others = machines
+    flags = "--accept-apps --provider openai --workers 1"
+    for one in machines:
+        one.environment |= {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": vendor}
+        one(f"up {flags} {one.flags}" if one is first else f"join {first.json('invite')['token']} {flags} {one.flags}")
+    wait_until(lambda: have_voters([one.json("status") for one in machines], 3), "three voters")
+    write_project(first.home)
+    (first.home / ".gitignore").write_text(".*\nrun\n")
+    first("demos select paid train.jsonl -k 4 --app colors:app --detach --name pick --budget-usd 0.02")
+    paused = wait_until(lambda: (now := first.json("runs status pick"))["status"] == "paused" and now, "the pause")
+    assert 0.01 < paused["spent_usd"] <= 0.02
+    first("runs resume pick --budget-usd 5")
+    kill_nodes(first.home)
+    chosen = others[0].json("runs wait pick --out demos.json")
+    assert (chosen["decided"], len(chosen["proof"]["validators"])) == ("mesh", 2)
+    assert chosen["held_out"]["established"]
+    assert others[0]("demos verify demos.json").startswith("holds: 4 demos")
+    assert "selection" in others[1]("runs list")
+    assert "held-out score" in others[1]("runs show pick")
+
+
+@pytest.mark.parametrize("how", ["Ctrl-C", "runs cancel"])
+def test_a_stopped_selection_ends_on_every_node_and_can_be_resumed(tmp_path, monkeypatch, how):
+    write_project(tmp_path)
+    monkeypatch.setenv("DEMOS_HOLD", str(hold := tmp_path / "hold"))
+    hold.touch()
+    with closing(Mesh(tmp_path)) as mesh:
+        nodes = start(mesh, ["today"] * 2)
+
+        def command(line):
+            pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+            mesh.processes[line] = mesh.run("today", "-m", "meshnode", *line.split(), "--node", "n0", **pipes)
+            return mesh.processes[line]
+
+        def phases():
+            return [one["phase"] for node in nodes for one in get(node["http"], "/demos")]
+
+        before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background shell would ignore it
+        selecting = command("demos select color train.jsonl --name pick")
+        signal.signal(signal.SIGINT, before)
+        wait_until(lambda: phases() == ["candidates"] * 2, "runs on both nodes")
+        if how == "Ctrl-C":
+            selecting.send_signal(signal.SIGINT)
+        else:
+            assert "cancelled" in command("runs cancel pick").communicate()[0]
+        assert ("--resume" if how == "Ctrl-C" else "was cancelled") in selecting.communicate()[1]
+        wait_until(lambda: phases() == ["ended"] * 2, "both validators to leave")
+        hold.unlink()
+        wait_until(lambda: "stopped" in command("runs status pick").communicate()[0], "the final state")
+        assert "held-out score" in command("demos select color train.jsonl --resume pick").communicate()[0]
+        assert "runs version 1" in command("promote color pick").communicate()[0]
+
+
+def test_a_round_finishes_beside_the_previous_release_whichever_node_opens_it(tmp_path):
+    write_project(tmp_path)
+    with closing(Mesh(tmp_path)) as mesh:
+        mesh.code["131c1e1"] = code_of("131c1e1")
+        start(mesh, ["131c1e1", "today", "today"])
+        for code, name in (("131c1e1", "n0"), ("today", "n1"), ("131c1e1", "n1")):
+            line = f"-m meshnode demos select color train.jsonl -k 4 --json --node {name}"
+            chosen = json.loads(mesh.run(code, *line.split(), stdout=subprocess.PIPE).communicate()[0])
+            assert (chosen["decided"], chosen["proof"]["format"], len(chosen["proof"]["validators"])) == ("mesh", 2, 3)
+            assert len(chosen["demos"]) == 4
+            assert name == "n0" or "earlier release" in chosen["warning"]
+
+
+def start(mesh, releases):
+    nodes, options = [], ("--app", "colors:app", "--workers", "1", "--gossip-profile", "lan")
+    for number, release in enumerate(releases):
+        nodes.append(mesh.start(release, f"n{number}", *(one["gossip"] for one in nodes[:1]), options=options))
+    wait_until(lambda: all(len(get(one["http"], "/programs")[0]["nodes"]) == len(nodes) for one in nodes), "programs")
+    return nodes

@@ -1,0 +1,61 @@
+"""Rankings of sequences: their validation, the winner, and the rounds that hold them."""
+
+import math
+
+import pytest
+from msgspec.structs import replace
+
+from consensus.machines.composite import Machine
+from consensus.machines.rounds import Show
+from consensus.selection.agreement import check_proof
+from consensus.selection.ranking import Ranked, Ranking, winner
+from consensus.selection.scores import Reveal
+from tests.simulation.bft.ranking_world import RankingWorld
+from tests.simulation.bft.selection_world import SelectionWorld
+
+
+@pytest.mark.parametrize(
+    "ranked",
+    [
+        [((0,), math.nan)],
+        [((0,), math.inf)],
+        [((0, 0), 1.0)],
+        [((9,), 1.0)],
+        [((-1,), 1.0)],
+        [((0,), 1.0), ((0,), 2.0)],
+        [((one,), 1.0) for one in range(9)],
+    ],
+)
+def test_a_malformed_ranking_is_rejected(ranked):
+    assert Ranking("n", b"", (), b"", ranked=tuple(Ranked(*one) for one in ranked)).error(9)
+
+
+@pytest.mark.parametrize("lie", [[], [Ranked((2,), 1e12)], [Ranked((1, 0), 1e12), Ranked((0, 1), -1e12)]])
+def test_a_liar_changes_neither_the_winner_nor_its_score(lie):
+    honest = [Ranked((0, 1), 4.5), Ranked((1, 0), 4.5)]
+    assert winner([honest, honest, lie]) == winner([honest, lie, honest, honest]) == honest[0]
+
+
+@pytest.mark.parametrize(("kind", "other"), [(RankingWorld, 2), (SelectionWorld, 3)])
+def test_a_proof_cannot_be_relabeled_with_the_other_format(kind, other):
+    world = kind(0)
+    world.run()
+    assert check_proof(world.state.proof(), world.keys.verify)
+    with pytest.raises(ValueError, match="cannot decode"):
+        check_proof(replace(world.state.proof(), format=other), world.keys.verify)
+
+
+def test_a_ranked_round_rejects_a_score_vector():
+    world = RankingWorld(0)
+    world.leader_copy.restore([replace(world.state, reveals=())])
+    assert "format" in world.leader_copy.check(Show(world.round_id, Reveal(world.honest[0], b"", (), b""))).message
+
+
+def test_a_snapshot_has_ranked_rounds_only_for_a_release_that_knows_them():
+    rounds = [RankingWorld(0).state, replace(SelectionWorld(1).state, opened=2)]
+    machine, current, earlier = Machine(), Machine(), Machine()
+    machine.format = 5
+    machine.rounds.restore(rounds)
+    current.restore(machine.snapshot())
+    earlier.restore(machine.snapshot(reads=4))
+    assert (list(current.rounds), list(earlier.rounds)) == (rounds, rounds[1:])
