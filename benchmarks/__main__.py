@@ -43,7 +43,6 @@ ALL: dict[str, tuple[list[str], str]] = {
     "models": (["--seconds", "1"], "model gateway vs. nginx, smg and vllm-router"),
     "models.routing": (["--seeds", "1"], "cache-aware routing vs. smg and vllm-router"),
     "models.llama_cache": ([], "cached tokens on two llama.cpp servers vs. round robin"),
-    "models.real_model": (["--seeds", "1"], "held-out scores of a real model after a search vs. random demos"),
     "models.ollama_streams": (["1"], "32 streams through the gateway vs. directly from Ollama"),
     "api_keys": ([], "API key check with 10,000 keys"),
     "spans": ([], "tracing overhead"),

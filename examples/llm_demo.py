@@ -93,6 +93,7 @@ async def _optimize_and_kill(
         test=data.test,
         metric="exact",
         max_demos=task.DEMOS,
+        retrieve=True,
         max_trials=task.TRIALS,
         parallel=1,
     )

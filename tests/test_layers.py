@@ -40,6 +40,8 @@ DEFERRED = {
     # CLI start-up: small commands load these modules.
     "channels.text": ("msgspec",),
     "meshnode.errors": ("channels.errors",),
+    # An older DSPy requires a gepa that lacks these modules.
+    "meshnode.integrations.dspy.wide_gepa": ("meshnode.optimization.reflective.wide_steps",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.evaluation.datasets.workbook": ("openpyxl",),
     "meshnode.optimization.reflective.strategy": ("meshnode.optimization.reflective.adapter",),

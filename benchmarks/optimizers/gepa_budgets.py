@@ -16,8 +16,8 @@ from gepa.strategies.proposal_selection import BestImprovement
 
 from benchmarks.optimizers.instructions import library
 from benchmarks.optimizers.simulated_task import FIRST_INSTRUCTION, SHARES, Task, team_of, tickets, topics_in
-from meshnode.optimization.reflective import MINIBATCH
-from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling, width_for_threads
+from meshnode.optimization.reflective import MINIBATCH, width_for_threads
+from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling
 
 
 class Ladder:

@@ -91,6 +91,8 @@ class Submitter:
         """Submit an optimization, as `evaluate` does."""
         options, settings = _split_options(DetachedOptimizeOptions, given, budget_means="max_trials")
         request = optimization_request(program, options)
+        if not request.retrieve:
+            options.pop("retrieve", None)  # earlier releases reject it
         version = self._search_version(options)
         # The base is stored, because the promotion may be rolled back before a failover.
         base = await default_base(self._mesh, program, None, None) if request.base is None else request.base
@@ -103,7 +105,11 @@ class Submitter:
         stored = _encode(options)
         await self._check_program(program, request.metric, to_json(base) if base else None, request.tags)
         # The request and the examples are validated and hashed in the form that the owner will read.
-        as_stored = replace(optimization_request(program, inputs.decode_options(stored)), name=request.name)
+        as_stored = replace(
+            optimization_request(program, inputs.decode_options(stored)),
+            name=request.name,
+            budget_usd=request.budget_usd,
+        )
         examples = [unpack(pack(dict(example))) for example in await read_all(examples)]
         pins = Pins(self._mesh, self._engine.variables)
         search = await prepare_optimization(self._mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)

@@ -45,7 +45,7 @@ from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import pause_s
 from meshnode.evaluation.scheduler.executor import HostFailure, PlanExecutor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_timeout_s
+from meshnode.evaluation.scheduler.node_tracker import OPTIONS_FORMAT, NodeTracker, starvation_timeout_s
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scheduler.row_limit import first_limit, next_limit
 from meshnode.evaluation.scoring import Scorer
@@ -54,6 +54,7 @@ from meshnode.evaluation.spending import report_wait_reasons, spent_on
 from meshnode.evaluation.wind_down import on_wind_down
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
+from meshnode.programs.nearest_demos import NEAREST_FORMAT, may_retrieve
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT, BatchScore
@@ -206,7 +207,7 @@ class Evaluation:
             tags=settings.tags,
             local_slots=settings.local_slots,
             wait_for_nodes=settings.wait_out_outages,
-            needs_options=needs_options,
+            min_format=NEAREST_FORMAT if may_retrieve(state) else OPTIONS_FORMAT if needs_options else 0,
         )
         self._pending: dict[int, PendingExample] = {}
         self._outages = OutageHandler(

@@ -20,6 +20,7 @@ from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.labels import is_label_name
 from meshnode.optimization.held_out import MAX_TEST, MIN_TEST, Example
+from meshnode.programs.nearest_demos import is_retrieval
 
 _BOOKKEEPING = re.compile(
     r"(?i:(?:.*[_ .-])?(?:id|uuid|guid|idx|index|timestamp)|row|unnamed: \d+|(?:created|updated)(?:_at)?)|.*[a-z]I[dD]"
@@ -98,6 +99,8 @@ def _partition(pool: Sequence[Example], chosen: set[int]) -> tuple[list[Example]
 
 
 def _demos_in(value: Any, *, is_demo: bool = False) -> Iterator[Mapping[str, Any]]:
+    if is_retrieval(value):  # its examples never see themselves
+        return
     if isinstance(value, Mapping):
         if is_demo:
             yield value

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 import random
-import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Any, TypeAlias
 
 import msgspec
+
+from meshnode.programs.nearest_demos import WORD
 
 Example: TypeAlias = Mapping[str, Any]
 _Vector: TypeAlias = Mapping[str, int]
@@ -25,7 +26,6 @@ MAX_LABEL_CHARS = 100
 SPLIT_ROUNDS = 4
 _key = msgspec.json.Encoder(order="deterministic").encode
 _UNIT = 10_000  # the length of a vector
-_WORD = re.compile(r"[\u3040-\u9fff]|\w+")  # Chinese and Japanese have no spaces, so each character counts
 
 
 class DemoGroups:
@@ -101,7 +101,7 @@ def label_field(examples: Sequence[Example]) -> str | None:
 
 def _words(example: Example, label: str | None) -> set[str]:
     texts = (value for name, value in example.items() if name != label and isinstance(value, str | list | dict))
-    return {word for text in texts for word in _WORD.findall(str(text)[:MAX_CHARS].lower())}
+    return {word for text in texts for word in WORD.findall(str(text)[:MAX_CHARS].lower())}
 
 
 def _vectors(words: Mapping[int, set[str]]) -> dict[int, _Vector]:

@@ -24,6 +24,7 @@ from meshnode.optimization.search_space import State
 from meshnode.optimization.state_precheck import predictors_of
 from meshnode.optimization.strategies import Overhead
 from meshnode.programs.adapters import Predictor
+from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
 CHARACTERS_PER_TOKEN = 4
@@ -155,9 +156,8 @@ def _request(
         return sum(MARKUP_CHARACTERS + known.get(name, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN) for name in names)
 
     shown = [name for name in (*predictor.inputs, *predictor.outputs) if name in demo_lengths]
-    demos: Any = state.get("demos", ())
     prompt: float = TEMPLATE_CHARACTERS + predictor.prompt_characters + len(str(state.get("instructions", "")))
-    prompt += len(demos) * characters(shown, demo_lengths) + characters(predictor.inputs)
+    prompt += demo_count(state) * characters(shown, demo_lengths) + characters(predictor.inputs)
     model = state.get(MODEL, predictor.model)
     return _Request(model, prompt / CHARACTERS_PER_TOKEN, characters(predictor.outputs) / CHARACTERS_PER_TOKEN)
 

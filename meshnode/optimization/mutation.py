@@ -7,7 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
+from meshnode.optimization.demo_kinds import further_demos
 from meshnode.optimization.search_space import Candidate, Domain, OneOf, Space, State, digest
+from meshnode.programs.nearest_demos import demo_count, fixed_demos
 from meshnode.programs.state_validation import MODEL
 
 FULL_SETS = 0.75  # the share of drawn sets that are full; smaller ones help if long prompts confuse a model or overflow
@@ -15,7 +17,7 @@ PARTS = (1, 2, 4, 8)  # with a target, a set is full, or a half, a quarter or an
 
 
 def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
-    """Return the candidates that cost no search: a full set of diverse demos for each model, and then each bare model.
+    """Return the candidates that cost no search: diverse demos for each model, each bare model, and further kinds.
 
     Every built-in strategy proposes these first, so that none loses to them.
     """
@@ -24,7 +26,9 @@ def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
     if space.groups is not None:
         demos = space.groups.typical(space.shown, rng)
         candidates = [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
-    return candidates + [Candidate(base, note="base on another model") for base in bases if base != space.base]
+    candidates += [Candidate(base, note="base on another model") for base in bases if base != space.base]
+    further = further_demos(space).items()
+    return candidates + [Candidate({**base, "demos": own}, note=kind) for kind, own in further for base in bases]
 
 
 def draw(space: Space, rng: random.Random) -> dict[str, Any]:
@@ -41,7 +45,7 @@ def draw_many(space: Space, rng: random.Random, count: int) -> list[dict[str, An
     With a target, the first ones try each model with each smaller set of typical demos.
     """
     states = [draw(space, rng) for _ in range(count)]
-    if space.version == 1:
+    if not space.rules.draws_evenly:
         return states
     for axis, values in (("instructions", space.instructions), (MODEL, space.models)):
         for state, value in zip(states, _in_turns(values, rng), strict=False):
@@ -68,7 +72,7 @@ def mutate(state: State, space: Space, rng: random.Random) -> dict[str, Any]:
     changed = dict(state)
     axis = rng.choice(space.axes)
     if axis == "demos":
-        changed["demos"] = _change_demos(state.get("demos", ()), space, rng)
+        changed["demos"] = _change_demos(fixed_demos(state), space, rng)
     elif axis == "instructions":
         others = [text for text in space.instructions if text != state.get("instructions")]
         changed["instructions"] = rng.choice(others or list(space.instructions))
@@ -85,8 +89,8 @@ def cross(first: State, second: State, space: Space, rng: random.Random) -> dict
     child = dict(first)
     for axis in space.axes:
         if axis == "demos":
-            both = _distinct([*first.get("demos", ()), *second.get("demos", ())])
-            sizes = sorted((len(first.get("demos", ())), len(second.get("demos", ()))))
+            both = _distinct([*fixed_demos(first), *fixed_demos(second)])
+            sizes = sorted((demo_count(first), demo_count(second)))
             size = min(rng.randint(*sizes), len(both), space.max_demos)
             if space.groups is None:
                 child["demos"] = rng.sample(both, size)

@@ -25,7 +25,7 @@ from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
-from meshnode.evaluation.racing import FINALISTS, Race, Rule, drop_trailing, failure_score, score_all, shuffled
+from meshnode.evaluation.racing import Race, Rule, drop_trailing, failure_score, score_all, shuffled
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
@@ -33,6 +33,7 @@ from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
 from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, next_on_target
+from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, affords_larger, kind_of
 from meshnode.optimization.history import History
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.options import OptimizeOptions
@@ -48,9 +49,9 @@ from meshnode.optimization.results import (
     merge_failures,
 )
 from meshnode.optimization.score_scale import real_scores, with_failure_score
-from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest
+from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest, prompt_size
 from meshnode.optimization.state_precheck import takes_no_state
-from meshnode.optimization.tradeoff import trade_offs
+from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.programs.state_validation import MODEL
 from meshnode.recovery import Reason, Severity, category_of_name
@@ -106,14 +107,14 @@ class Optimizer:
         self._mesh, self._program, self._request, self._history = mesh, program, request, history
         self._space, self._strategy, self._test = search.space, search.strategy, search.test
         self._key = None if search.inputs is None else search.inputs.key
-        self._max_trials = search.max_trials
+        self._max_trials, self._first_budget_usd = search.max_trials, search.first_budget_usd
         self._known = {} if history is None else history.known
         self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
         self._runner = TrialRunner(
-            mesh, program, request, run, self._run_id, pinned, self._report_soon, self._space.version
+            mesh, program, request, run, self._run_id, pinned, self._report_soon, self._space.rules
         )
         size = len(self._space.examples)
-        races = request.race and self._space.version > 1 and getattr(self._strategy, "races", True)
+        races = request.race and self._space.rules.races and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
         self._order = shuffled(size, request.seed) if races else range(size)
         self._reserve = Reserve(self._run_id, request.budget_usd or detached_budget.get(), len(self._test))
@@ -159,6 +160,9 @@ class Optimizer:
                 ending = self._history.end(state, done, best, self._runner.mixed(), self._held_out, self._runner.spent)
                 await asyncio.shield(ending)
         if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
+            if self._request.budget_usd is not None and run_of(stop) == self._run_id:
+                advice = "it did not cover one pass of the unchanged program: raise it, or give fewer examples"
+                raise BudgetUsedUp(f"{stop}; {advice}", run_id=self._run_id) from None
             raise stop
         return self._result()
 
@@ -182,6 +186,8 @@ class Optimizer:
                 break
             proposed: Any = self._strategy.propose()
             candidates = list(await proposed if inspect.isawaitable(proposed) else proposed)
+            if self._space.allows_larger and not affords_larger(self.done[0], self._first_budget_usd):
+                candidates = [one for one in candidates if one.note != LARGER_SET]
             candidates = candidates[: self._max_trials - len(self.done)]
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
@@ -243,11 +249,14 @@ class Optimizer:
 
     def _in_order(self, numbers: Iterable[int]) -> list[int]:
         """Sort entrants for a rule's ties. With a target, fewer demos count as cheaper if there are no prices."""
-        if self._space.target is None:
+        space = self._space
+        if space.target is None and not space.rules.races_kinds:
             return sorted(numbers)
         candidates = {number: trial.candidate for number, trial in self.done.items()}
         candidates |= {number: candidate for number, (candidate, _) in self._running.items()}
-        return sorted(numbers, key=lambda number: (len(candidates[number].state.get("demos", ())), number))
+        if space.target is None:  # fixed sets keep their order, ahead of the costlier kinds
+            return sorted(numbers, key=lambda one: (max(1, KINDS.index(kind_of(candidates[one].state, space))), one))
+        return sorted(numbers, key=lambda number: (prompt_size(candidates[number].state), number))
 
     async def _run_race(self, race: Race[int], entrants: Mapping[int, BatchedEvaluation]) -> None:
         is_racing = self._rule is not score_all and bool(self.done)
@@ -267,7 +276,7 @@ class Optimizer:
             and self._request.in_process is None
             and getattr(self._rule, "func", self._rule) is drop_trailing,
             can_afford=can_afford,
-            marks_failures=self._space.version > 2,
+            marks_failures=self._space.rules.any_scale,
         )
         async with aclosing(runner.steps()) as steps:
             async for _ in steps:
@@ -364,7 +373,7 @@ class Optimizer:
         trial = Trial(
             number=number, candidate=candidate, score=0.0, examples=examples, failed=examples, error=str(error)
         )
-        return replace(trial, failed_indexes=list(range(examples))) if self._space.version > 2 else trial
+        return replace(trial, failed_indexes=list(range(examples))) if self._space.rules.any_scale else trial
 
     async def _finish(self, trial: Trial) -> None:
         is_new = trial.number not in self._known
@@ -493,6 +502,7 @@ class Optimizer:
             target=self._space.target,
             meets_target=best.meets_target,
             trade_offs=trade_offs(trials, best) if self._space.compares_cost else [],
+            kinds=best_of_each_kind(trials, best, self._space),
         )
 
     def _report_soon(self) -> None:
@@ -536,7 +546,7 @@ class Optimizer:
 
 
 def _default_rule(space: Space) -> Rule:
-    finalists = FINALISTS if space.version > 2 else 0.0
+    finalists = space.rules.finalists
     if space.target is not None:
         return partial(cheapest_on_target, target=space.target / 100, finalists=finalists)
     return partial(drop_dominated if space.compares_cost else drop_trailing, finalists=finalists)

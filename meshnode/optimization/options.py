@@ -28,7 +28,8 @@ class OptimizationOptions(RunOptions, total=False):
     test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
         from the demos' half if there is one; 0 for none.
     race: drop candidates that trail, instead of scoring each on every example.
-    max_demos: the maximum per candidate; 0 for none.
+    max_demos: the maximum per candidate; 0 for none. By default 8, and one set of up to 32 is tried too.
+    retrieve: also try showing each input its nearest examples. Such a state contains them all.
     instructions: alternatives to choose among.
     variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
     models: the mesh models to choose among. The base runs on the first, unless its own model is listed.
@@ -50,7 +51,8 @@ class OptimizationOptions(RunOptions, total=False):
     test: "Examples | None"
     test_share: Annotated[float, NUMBER]
     race: Annotated[bool, FLAG]
-    max_demos: Annotated[int, INTEGER]
+    max_demos: Annotated[int | None, INTEGER.or_none()]
+    retrieve: Annotated[bool, FLAG]
     instructions: Annotated[Iterable[str] | None, STRINGS]
     variables: Mapping[str, Any] | Iterable[str] | None
     models: Annotated[Iterable[str] | None, STRINGS]

@@ -14,6 +14,7 @@ from typing import Any
 
 from meshnode.core.text.json_text import to_json
 from meshnode.optimization.search_space import Trial
+from meshnode.programs.nearest_demos import demo_count
 
 PARTS = 5
 MIN_TRIALS = 4
@@ -46,7 +47,7 @@ def _settings(state: Mapping[str, Any]) -> dict[str, Any]:
     settings = dict(state.get("variables") or {})
     if "instructions" in state:
         settings["instructions"] = state["instructions"]
-    settings["number of demos"] = len(state.get("demos", ()))
+    settings["number of demos"] = demo_count(state)
     return settings
 
 

@@ -28,10 +28,12 @@ from meshnode.evaluation.single_call import ProgramResponse, call_program
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import Selection
+from meshnode.optimization.demos.coordinator import outdated
 from meshnode.optimization.held_out import why_worse
 from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.state_precheck import require_loadable
 from meshnode.programs.app import App
+from meshnode.programs.nearest_demos import may_retrieve
 from meshnode.programs.state_validation import split_model
 from meshnode.recovery import Reason
 
@@ -113,6 +115,8 @@ class Programs:
         own, model = split_model(None if data == EMPTY else data)
         if model:
             await self._check_model(model)
+        if may_retrieve(own) and (older := outdated(self._mesh.members())):
+            raise InvalidInput(f"this state retrieves its demos, which {older[0].name} cannot; upgrade it")
         await require_loadable(self._mesh, program, own)
         command = Promote(program, compressed, digest_of(data), source[-MAX_LABEL:], _author(), time.time())
         return await self._commit("program.promote", command)

@@ -27,17 +27,21 @@ from meshnode.optimization import registry
 from meshnode.optimization.base_state import default_base, on_listed_model, stored_settings
 from meshnode.optimization.data_split import Inputs, find_inputs, take_demos, take_test
 from meshnode.optimization.demo_groups import group_demos
+from meshnode.optimization.demo_kinds import LARGER
 from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
 from meshnode.optimization.held_out import Example, Key, split_off, unseen
 from meshnode.optimization.history import KIND, VERSION
 from meshnode.optimization.in_process import InProcessProgram
 from meshnode.optimization.options import OptimizeOptions
+from meshnode.optimization.reflective import require_gepa
 from meshnode.optimization.reflective.precheck import check_reflection
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.results import OptimizationProgress
 from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
+from meshnode.optimization.search_versions import rules_of
 from meshnode.optimization.state_precheck import check_candidates, check_models, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
+from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
 from meshnode.programs.state_validation import MODEL
 from meshnode.storage.runs import NAME
 
@@ -45,6 +49,7 @@ log = structlog.get_logger("meshnode.optimization")
 
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
 INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
+ALLOWS_LARGER, FIRST_BUDGET = "larger_set", "first_budget_usd"  # stored, so that a resumed run tries the same kinds
 
 
 class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
@@ -59,6 +64,8 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     test_share: float = 0.25
     race: bool = True
     max_demos: int = 8
+    is_limit_given: bool = False
+    retrieve: bool = False
     instructions: tuple[str, ...] = ()
     variables: Mapping[str, Any] = {}
     models: tuple[str, ...] = ()
@@ -99,6 +106,7 @@ class PreparedSearch(NamedTuple):
     test: Sequence[Mapping[str, Any]]
     max_trials: int
     inputs: Inputs | None = None
+    first_budget_usd: float | None = None
 
 
 def optimization_request(program: str, options: Mapping[str, Any]) -> OptimizationRequest:
@@ -115,7 +123,11 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
         if fields.get("strategy") != "gepa":
             raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
         fields["options"] = {**fields.get("options", {}), "reflection_model": reflection_model}
+    if (max_demos := fields.pop("max_demos", None)) is not None:
+        fields |= {"max_demos": max_demos, "is_limit_given": True}
     request = OptimizationRequest(**fields)
+    if request.retrieve and request.max_demos < 1:
+        raise InvalidInput("retrieve chooses demos, but max_demos allows none; leave one of them out")
     if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
     if not 0 <= request.test_share < 0.5:
@@ -145,6 +157,52 @@ async def prepare(
     Raises InvalidInput (nothing to vary, candidates that cannot be applied, bad data, unknown strategy), UnknownMethod
     (no such model), Unreachable or NoLeader.
     """
+    stored = await stored_settings(request.run, request.runs) if isinstance(request.run, str) else None
+    version = _version_for(mesh, version) if stored is None else int(stored.get(VERSION, 1))
+    if request.retrieve and not rules_of(version).races_kinds:
+        raise InvalidInput("an earlier release started this run, or could take it over; upgrade, or leave out retrieve")
+    if request.strategy == "gepa":
+        await asyncio.to_thread(require_gepa)
+    space, test, inputs = await _build_space(mesh, program, examples, request, pins, version, stored, check_s)
+    strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
+    is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)  # a plug-in's states may have any shape
+    if request.retrieve and not (is_built_in or isinstance(strategy, Gepa)):
+        raise InvalidInput(f"the strategy {request.strategy!r} proposes its own candidates; leave out retrieve")
+    if request.in_process is None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(check_s):
+                if isinstance(strategy, Gepa):
+                    await check_reflection(mesh, program, space, request, strategy.reflection_model)
+                elif space.rules.checks_candidates and is_built_in and request.max_trials > 1:
+                    await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
+    max_trials = request.max_trials
+    if space.rules.draws_evenly and is_built_in and (size := size_of(space)) is not None:
+        strategy = _without_repeats(strategy, space, request)
+        if max_trials <= size <= MAX_FIELD and request.run is None:
+            log.warning(f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all")
+        max_trials = min(max_trials, size + 1)
+    budget_usd = request.budget_usd if stored is None else stored.get(FIRST_BUDGET)
+    details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
+    details |= {ALLOWS_LARGER: True, FIRST_BUDGET: budget_usd} if space.allows_larger else {}
+    if inputs is not None:
+        details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
+    if pins and request.pin_variables and request.run is None:
+        details[PINNED] = await pins.variables()
+    run = PreparedRun(KIND, program, _resume_settings(request, space, test), details)
+    return PreparedSearch(run, space, strategy, test, max_trials, inputs, budget_usd)
+
+
+async def _build_space(
+    mesh: Mesh,
+    program: str,
+    examples: Examples,
+    request: OptimizationRequest,
+    pins: Pins | None,
+    version: int,
+    stored: Mapping[str, Any] | None,
+    check_s: float | None,
+) -> tuple[Space, list[Example], Inputs | None]:
+    """Return the space, the test set and the fields that identify an example. stored: a resumed run's settings."""
     if pins and request.variables:
         await mesh.state.synced()
     variables = domains(request.variables, pins.described() if pins else ())
@@ -172,28 +230,21 @@ async def prepare(
         train, max_demos, instructions = None, 0, ()
     training = None if train is None else await read_all(train)
     test = None if request.test is None else await read_all(request.test)
-    inputs = None
-    if isinstance(request.run, str):
-        settings = await stored_settings(request.run, request.runs)
-        if (version := int(settings.get(VERSION, 1))) > 2:
-            inputs = Inputs(settings[INPUTS], settings.get(SEEN, ()))
-    elif (own := request.in_process) is not None:
-        version, inputs = SEARCH_VERSION, find_inputs([*scored, *(test or ())], own.inputs, {"demos": own.demos})
-    elif (version := _version_for(mesh, version)) > 2:
-        described: dict[str, Any] = {}
-        with suppress(TimeoutError):
-            async with asyncio.timeout(check_s):
-                found = await inspect_program(mesh, program, request.tags)
-                described = next((one for one in found if one.get("inputs")), {})
-        own_demos = {"demos": described.get("demos")}
-        inputs = find_inputs([*scored, *(test or ())], described.get("inputs"), [base, own_demos])
-    reflects = request.strategy == "gepa"
+    rules, inputs, reflects = rules_of(version), None, request.strategy == "gepa"
     needs_train = max_demos > 0 or reflects
-    if inputs is None:
-        scored, training, test = _divide_by_rows(scored, training, test, needs_train, request, version)
+    if rules.splits_by_inputs:
+        if stored is not None:
+            inputs = Inputs(stored[INPUTS], stored.get(SEEN, ()))
+        else:
+            taken, own_demos = await _inputs_and_demos(mesh, program, request, check_s)
+            inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}])
+        pool = [] if (retrieval := retrieval_in(base)) is None else retrieval.examples
+        scored, training, test = _divide(scored, training, test, needs_train, request, inputs, pool)
     else:
-        scored, training, test = _divide(scored, training, test, needs_train, request, inputs)
-    has_groups = version > 1 and max_demos > 0 and bool(training)
+        scored, training, test = _divide_by_rows(scored, training, test, needs_train, request, rules.holds_out)
+    has_groups = rules.draws_evenly and max_demos > 0 and bool(training)
+    # GEPA needs examples to reflect on that are not demos.
+    allows_larger = rules.races_kinds and not request.is_limit_given and not (reflects and len(training) < 2 * LARGER)
     space = Space(
         base=dict(base),
         demos=training,
@@ -205,56 +256,36 @@ async def prepare(
         groups=await asyncio.to_thread(group_demos, training, max_demos) if has_groups else None,
         models=models,
         target=request.target,
+        retrieves_by=inputs.names if inputs and request.retrieve else (),
+        allows_larger=allows_larger if stored is None else ALLOWS_LARGER in stored,
     )
     if not space.axes and not reflects:
         raise InvalidInput(
             "nothing to optimize: allow demos (max_demos), or give instructions, variables or models to try"
         )
-    strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
-    is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)
-    if (
-        version > 1 and is_built_in and uses_workers and request.max_trials > 1
-    ):  # a plug-in may propose states of any shape
-        with suppress(TimeoutError):
-            async with asyncio.timeout(check_s):
-                await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
-    if isinstance(strategy, Gepa) and uses_workers:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(check_s):
-                await check_reflection(mesh, program, space, request, strategy.reflection_model)
-    max_trials = request.max_trials
-    identity = {
-        **_resume_settings(request, space),
-        "examples": examples_digest(scored),
-        "train": examples_digest(training),
-    }
-    if version > 1:
-        # An earlier release would replay other candidates. The suffix makes it refuse the run.
-        identity |= {
-            "examples": f"{identity['examples']} v{version}",
-            "race": request.race,
-            "test": examples_digest(test),
-        }
-        if (size := size_of(space)) is not None and is_built_in:
-            strategy = _without_repeats(strategy, space, request)
-            if max_trials <= size <= MAX_FIELD and request.run is None:
-                log.warning(
-                    f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all"
-                )
-            max_trials = min(max_trials, size + 1)
-    details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
-    if inputs is not None:
-        details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
-    if pins and request.pin_variables and request.run is None:
-        details[PINNED] = await pins.variables()
-    return PreparedSearch(PreparedRun(KIND, program, identity, details), space, strategy, test, max_trials, inputs)
+    return space, test, inputs
+
+
+async def _inputs_and_demos(
+    mesh: Mesh, program: str, request: OptimizationRequest, check_s: float | None
+) -> tuple[Any, Any]:
+    """Return the fields that a program takes and the demos that it is built with; None if unknown."""
+    if (own := request.in_process) is not None:
+        return own.inputs, own.demos
+    described: dict[str, Any] = {}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(check_s):
+            described = next(
+                (one for one in await inspect_program(mesh, program, request.tags) if one.get("inputs")), {}
+            )
+    return described.get("inputs"), described.get("demos")
 
 
 def _version_for(mesh: Mesh, newest: int | None) -> int:
     if newest is None:
         return SEARCH_VERSION
-    nodes = (one for one in mesh.members() if one.role == "node" and one.state != "left")
-    return newest if all(one.splits_by_inputs for one in nodes) else min(newest, 2)
+    nodes = [one for one in mesh.members() if one.role == "node" and one.state != "left"]
+    return min([newest, *(4 if one.format >= NEAREST_FORMAT else 3 if one.splits_by_inputs else 2 for one in nodes)])
 
 
 def _divide(
@@ -264,8 +295,9 @@ def _divide(
     needs_train: bool,
     request: OptimizationRequest,
     inputs: Inputs,
+    retrieved: Sequence[Example],
 ) -> tuple[list[Example], list[Example], list[Example]]:
-    """Return the scoring set, the demo source and the test set."""
+    """Return the scoring set, the demo source and the test set. retrieved: the base's pool, never tested on."""
     seen, is_halved = set(inputs.seen), train is None and needs_train
     shown = [one for one in examples if inputs.key(one) in seen] if seen else []
     pool = [one for one in examples if inputs.key(one) not in seen] if seen else examples
@@ -278,7 +310,7 @@ def _divide(
     half, test = len(examples) // 2, list[Example]()
     if given_test is None:
         most = half - request.max_demos if is_halved else half
-        pool, test = take_test(pool, inputs, request.test_share, most, train or ())
+        pool, test = take_test(pool, inputs, request.test_share, most, [*(train or ()), *retrieved])
     if is_halved:
         share = (0.5 - request.test_share) / (1 - request.test_share)  # of what the test has left
         count = max(request.max_demos, round(share * (len(examples) - len(test)))) if test else half
@@ -286,7 +318,7 @@ def _divide(
         train += shown
     if given_test is None:
         return pool, train or [], unseen(test, ())
-    used = [*examples, *(train or ()), *(one for one in given_test if inputs.key(one) in seen)]
+    used = [*examples, *retrieved, *(train or ()), *(one for one in given_test if inputs.key(one) in seen)]
     return pool, train or [], unseen_part(given_test, used, inputs.key)
 
 
@@ -296,18 +328,18 @@ def _divide_by_rows(
     given_test: list[Example] | None,
     needs_train: bool,
     request: OptimizationRequest,
-    version: int,
+    holds_out: bool,
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Divide the examples as search versions 1 and 2 do."""
     is_halved = train is None and needs_train
     scored, training = _split(examples, request.seed) if is_halved else (examples, train or [])
     if given_test is not None:
-        if version == 1:
+        if not holds_out:
             raise InvalidInput(
                 "an earlier release started this run without a test set; leave it out, or start a new run"
             )
         return scored, training, unseen_part(given_test, [*scored, *training], None)
-    count = int(request.test_share * len(examples)) if version > 1 else 0
+    count = int(request.test_share * len(examples)) if holds_out else 0
     if is_halved:
         training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
     else:
@@ -365,21 +397,27 @@ def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mappi
     )
 
 
-def _resume_settings(request: OptimizationRequest, space: Space) -> dict[str, Any]:
+def _resume_settings(request: OptimizationRequest, space: Space, test: Sequence[Example]) -> dict[str, Any]:
     """Return the settings that must match when the run is resumed."""
     metric = request.metric
-    return {
+    settings = {
         "strategy": request.strategy,
         "options": dict(request.options),
         "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
         "seed": request.seed,
-        "threshold": 1.0 if request.threshold is None and space.version < 3 else request.threshold,
+        "threshold": 1.0 if request.threshold is None and not space.rules.any_scale else request.threshold,
         "max_demos": space.max_demos,
         "instructions": list(space.instructions),
         "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},
         "base": digest(space.base),
         **({"models": list(space.models), "target": space.target} if space.models or space.target else {}),
+        "examples": examples_digest(space.examples),
+        "train": examples_digest(space.demos),
     }
+    if space.rules.races:  # an earlier release would replay other candidates; the suffix makes it refuse the run
+        suffix = f" v{space.version}" + " with kinds" * space.rules.races_kinds
+        settings |= {"examples": f"{settings['examples']}{suffix}", "race": request.race, "test": examples_digest(test)}
+    return settings | ({"retrieve": request.retrieve} if space.rules.races_kinds else {})
 
 
 def examples_digest(examples: Sequence[Mapping[str, Any]]) -> str:

@@ -12,6 +12,7 @@ from meshnode.evaluation.results import Spent
 from meshnode.optimization.instruction_diff import InstructionDiff
 from meshnode.optimization.search_space import Trial, best_of
 from meshnode.optimization.tradeoff import TradeOff
+from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
 
@@ -61,6 +62,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     warnings: those of its trials' `EvaluationResult`s.
     target, meets_target: the option, and whether the state reached it, confirmed by the test examples if any.
     trade_offs: score against cost, the cheapest first; only with a target or several models.
+    kinds: the same for each kind of demos, if the nearest examples or a larger set were tried.
     """
 
     state: dict[str, Any]
@@ -83,6 +85,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     target: float | None = None
     meets_target: bool = False
     trade_offs: list[TradeOff] = []
+    kinds: dict[str, TradeOff] = {}
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
@@ -106,6 +109,8 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
             value |= {"target": self.target, "meets_target": self.meets_target}
         if self.trade_offs:
             value["trade_offs"] = msgspec.to_builtins(self.trade_offs)
+        if self.kinds:
+            value["kinds"] = msgspec.to_builtins(self.kinds)
         if self.run is not None:
             value["run"] = self.run
         if self.save_error is not None:
@@ -186,7 +191,7 @@ def summary(trial: Trial) -> dict[str, Any]:
         "score": trial.score,
         "examples": trial.examples,
         "failed": trial.failed,
-        "demos": len(state.get("demos", ())),
+        "demos": demo_count(state),
         "note": trial.candidate.note,
         "parents": list(trial.candidate.parents),
     }

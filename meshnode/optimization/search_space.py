@@ -13,6 +13,8 @@ import msgspec
 from meshnode.core.text.parse_values import json_or_text, parse_typed_list
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
+from meshnode.optimization.search_versions import RULES, SearchRules, rules_of
+from meshnode.programs.nearest_demos import demo_count, is_retrieval
 from meshnode.programs.state_validation import MODEL
 from meshnode.state.variable_declarations import declared_as
 
@@ -26,7 +28,7 @@ __all__ += ["best_of", "by_name", "digest", "domain_of", "domains"]
 #: A program's state in JSON's own types; see `meshnode.programs.app`. Never changed in place.
 State: TypeAlias = Mapping[str, Any]
 
-SEARCH_VERSION = 3  # stored with a run; see `Space.version`
+SEARCH_VERSION = max(RULES)  # stored with a run; see `Space.version`
 
 
 class OneOf(msgspec.Struct, frozen=True):
@@ -51,11 +53,11 @@ class Space:
 
     base: the starting state, and the first candidate. demos: labeled examples, of which a state holds at most
     `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
-    examples: the scoring set. version: lower for a run that an earlier release started. Resuming replays the
-    strategy, so it must propose what it did then. Version 1 does not race; 2 splits by whole rows, and scores a
-    failure 0.
+    examples: the scoring set. version: lower for a run that an earlier release started.
     groups: draws diverse sets of demos; without it, they are drawn uniformly. models: the mesh models to choose among.
     target: if set, the cheapest state with this score is best.
+    retrieves_by: the fields by which a candidate finds its nearest examples; empty for no such candidate.
+    allows_larger: one candidate may exceed `max_demos`, which the user has not set.
     """
 
     base: State = field(default_factory=dict)
@@ -68,6 +70,13 @@ class Space:
     groups: DemoGroups | None = None
     models: Sequence[str] = ()
     target: float | None = None
+    retrieves_by: Sequence[str] = ()
+    allows_larger: bool = False
+
+    @property
+    def rules(self) -> SearchRules:
+        """The rules of its version."""
+        return rules_of(self.version)
 
     @property
     def shown(self) -> int:
@@ -162,8 +171,13 @@ def best_of(trials: Sequence[Trial]) -> Trial:
     """Return the best trial by `rank` that was not dropped. Ties go to the fewest demos, then the earliest."""
     return min(
         (trial for trial in trials if trial.is_scored and not trial.dropped),
-        key=lambda trial: (trial.rank, len(trial.candidate.state.get("demos", ())), trial.number),
+        key=lambda trial: (trial.rank, prompt_size(trial.candidate.state), trial.number),
     )
+
+
+def prompt_size(state: State) -> tuple[int, bool]:
+    """Return a sort key by cost, for which no price is needed: the demos, and whether they defeat prompt caches."""
+    return demo_count(state), is_retrieval(state.get("demos"))
 
 
 def by_name(variables: Mapping[str, Any] | Iterable[str] | None) -> Mapping[str, Any]:

@@ -8,7 +8,9 @@ from collections.abc import Sequence
 import msgspec
 
 from meshnode.evaluation.intervals import MeanInterval
-from meshnode.optimization.search_space import Trial, best_of
+from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, NEAREST_EXAMPLES, kind_of
+from meshnode.optimization.search_space import Space, Trial, best_of
+from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
 
@@ -44,6 +46,15 @@ def trade_offs(trials: Sequence[Trial], best: Trial | None = None) -> list[Trade
     return [point for point in points if point.trial in shown]
 
 
+def best_of_each_kind(trials: Sequence[Trial], best: Trial, space: Space) -> dict[str, TradeOff]:
+    """Return the trial of each kind of demos that got furthest; none if only fixed sets were tried."""
+    scored = sorted((one for one in trials if one.is_scored), key=lambda one: (one is best, one.examples, one.mean))
+    found = {kind_of(one.candidate.state, space): one for one in scored}
+    if not any(one.candidate.note in (NEAREST_EXAMPLES, LARGER_SET) for one in trials):
+        return {}
+    return {kind: _point(found[kind]) for kind in KINDS if kind in found}
+
+
 def _point(trial: Trial) -> TradeOff:
     interval, state, usd = MeanInterval(), trial.candidate.state, trial.usd_per_1000
     for index, score in trial.scores.items():
@@ -51,7 +62,7 @@ def _point(trial: Trial) -> TradeOff:
     return TradeOff(
         trial=trial.number,
         model=state.get(MODEL),
-        demos=len(state.get("demos", ())),
+        demos=demo_count(state),
         score=trial.mean,
         interval=interval.bounds(),
         examples=trial.examples,

@@ -29,6 +29,7 @@ from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
 from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, State, Trial
+from meshnode.optimization.search_versions import SearchRules
 from meshnode.programs.state_validation import MODEL, split_model
 
 log = structlog.get_logger("meshnode.optimization")
@@ -76,12 +77,12 @@ class TrialRunner:
         run_id: str,
         pinned: Mapping[str, Any] | None,
         on_change: Callable[[], None],
-        version: int,
+        rules: SearchRules,
     ) -> None:
         self.spent: Spent | None = None
         self.warnings: set[str] = set()
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
-        self._pinned, self._on_change, self._version = pinned, on_change, version
+        self._pinned, self._on_change, self._rules = pinned, on_change, rules
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
         self._good_examples: defaultdict[str, GoodExamples] = defaultdict(
             GoodExamples
@@ -189,7 +190,7 @@ class TrialRunner:
         errors = [_feedback(row) for row in rows if row.error is not None]
         worst = heapq.nsmallest(MAX_FEEDBACK, filter(_feedback, rows), key=lambda row: row.score)
         costs = [evaluation.costs[row.index] for row in rows if row.index in evaluation.costs]
-        marks_failures = self._version > 2 and not candidate.collect
+        marks_failures = self._rules.any_scale and not candidate.collect
         return Trial(
             number=number,
             candidate=candidate,
@@ -212,7 +213,7 @@ class TrialRunner:
     ) -> list[dict[str, Any]]:
         if (threshold := self._request.threshold) is None:
             scores = [row.score for row in rows if row.error is None]
-            threshold = demo_threshold(scores, real_scores(earlier)) if self._version > 2 else 1.0
+            threshold = demo_threshold(scores, real_scores(earlier)) if self._rules.any_scale else 1.0
         demos = [
             plain({**examples[row.index], **row.prediction})
             for row in rows

@@ -6,6 +6,7 @@ state.
 
 from __future__ import annotations
 
+import copy
 import inspect
 import json
 import threading
@@ -24,6 +25,7 @@ from meshnode.programs.adapters import adapter_for, is_worker_process
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
+from meshnode.programs.nearest_demos import NearestIndex, retrieval_in
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
 from meshnode.recovery import Reason
@@ -161,6 +163,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
     if builder is None:
         known = ", ".join(sorted(app.programs)) or "none"
         raise UnknownMethod(f"no program {name!r}; available: {known}")
+    keeps = app.keeps.get(name, "nothing")
     try:
         instance = modules.get(name) if modules is not None else None
         if state is None and hasattr(instance, "with_state"):
@@ -174,7 +177,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
                     instance.close()
                 raise AppError("its builder is async; use a regular function (the program it returns may be async)")
             instance = _adapt_module(instance, app, name)
-            if modules is not None and _serves_every_state(instance):
+            if modules is not None and _serves_every_state(instance, keeps):
                 modules[name] = instance
             elif modules is not None and name not in modules:
                 modules[name] = _original(instance, builder.__module__)
@@ -185,6 +188,11 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         if values is not None and not copies:
             check_keys(values, app.variables)
         variables = {} if values is None else variables_of(values, app.variables)
+        retrieval = None if values is None or copies else retrieval_in(values)
+        state_for = None
+        if values is not None and retrieval is not None:
+            values = {**values, "demos": retrieval.examples[: retrieval.count]}
+            state_for = partial(_with_nearest, values, NearestIndex(retrieval))
         given = None if values is None or copies else _apply_state(instance, values)
     except (AppError, InvalidInput) as error:
         reason = error.reason or (Reason.BUILD_FAILED if isinstance(error, AppError) else Reason.BAD_STATE)
@@ -197,7 +205,15 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         raise AppError(
             f"program {name!r}: its builder raised {one_line(error)}{at}", reason=Reason.BUILD_FAILED
         ) from error
-    own_call = partial(_isolate_calls, state=given, package=builder.__module__, keeps=app.keeps.get(name, "nothing"))
+    if state_for is not None and given is None:  # `load_state` takes effect when the program is built
+
+        def built_for(inputs: Any) -> Program:
+            return build(app, name, json.dumps(state_for(inputs)).encode(), modules)
+
+        program = built_for({})
+        program.call = lambda inputs, session: built_for(inputs).call(inputs, session)
+        return program
+    own_call = partial(_isolate_calls, state=given, state_for=state_for, package=builder.__module__, keeps=keeps)
     if has_life_cycle(instance):
         try:
             lifecycle = ProgramLifecycle(instance, own_call, package=builder.__module__)
@@ -220,6 +236,10 @@ def _adapt_module(instance: Any, app: App, name: str) -> Any:
     if app.keeps.get(name) == "caller":
         raise AppError('keeps="caller" is for a dspy.Module only; use "nothing" or "worker"')
     return instance
+
+
+def _with_nearest(state: Mapping[str, Any], index: NearestIndex, inputs: Any) -> dict[str, Any]:
+    return copy.deepcopy({**state, "demos": index.nearest(inputs)})
 
 
 def _read_state(state: bytes) -> Mapping[str, Any]:
@@ -247,19 +267,22 @@ def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] 
     )
 
 
-def _serves_every_state(instance: Any) -> bool:
-    return hasattr(instance, "with_state") or (_takes_state(instance) and not hasattr(instance, "load_state"))
+def _serves_every_state(instance: Any, keeps: Keeps) -> bool:
+    if hasattr(instance, "with_state"):
+        return True
+    # What calls leave behind, such as cached answers, must not reach those of another state.
+    return keeps != "worker" and _takes_state(instance) and not hasattr(instance, "load_state")
 
 
 def _original(instance: Any, package: str) -> Built | None:
-    """Return the source of independent copies of a program with `load_state`, or None if one could change another."""
-    if not hasattr(type(instance), "load_state"):
+    """Return the source of independent copies of a program that takes a state, or None if one could change another."""
+    if not hasattr(type(instance), "load_state") and (hasattr(instance, "load_state") or not _takes_state(instance)):
         return None
     methods = (one for kind in type(instance).__mro__ for one in vars(kind).values() if inspect.isfunction(one))
     if any(name != "__class__" for one in methods for name in one.__code__.co_freevars):
         return None  # its class reads the builder's variables, which are not copied
     built = Built(instance, package=package)
-    return None if built.shares_objects or built.is_changeless else built
+    return None if built.shares_objects else built
 
 
 def _takes_state(instance: Any) -> bool:
@@ -274,16 +297,24 @@ def _takes_state(instance: Any) -> bool:
 
 
 def _isolate_calls(
-    function: Callable[..., Any], *, state: Mapping[str, Any] | None, package: str, keeps: Keeps
+    function: Callable[..., Any],
+    *,
+    state: Mapping[str, Any] | None,
+    state_for: Callable[[Any], Any] | None,
+    package: str,
+    keeps: Keeps,
 ) -> Callable[[Any, Any], Any]:
-    """Wrap a function so that each call gets its own copy, unless `keeps` is "worker"."""
+    """Wrap a function so that each call gets its own copy, unless `keeps` is "worker". state_for: by inputs."""
     function = function if state is None else partial(function, state=state)
+    call = _invoker(function)
+    if state_for is not None:
+        fresh = (lambda: function) if keeps == "worker" else Built(function, package=package).fresh
+        return lambda inputs, session: call(partial(fresh(), state=state_for(inputs)), inputs, session)
     if keeps == "worker":
         return _adapt_call(function)
     built = Built(function, package=package)
     if built.is_changeless:
         return _adapt_call(function)
-    call = _invoker(function)
     return lambda inputs, session: call(built.fresh(), inputs, session)
 
 

@@ -69,8 +69,10 @@ if TYPE_CHECKING:
     "max_demos",
     metavar="N",
     type=click.IntRange(0),
-    default=8,
-    help="The maximum demos per candidate [8].",
+    help="The maximum demos per candidate [8, and one set of up to 32].",
+)
+@click.option(
+    "--retrieve", is_flag=True, help="Also try showing each input its nearest examples, which the state then contains."
 )
 @click.option("--instructions", metavar="FILE", type=FILE, help="A file with instructions to try, one per line.")
 @click.option(
@@ -159,6 +161,8 @@ def optimize(
         "test": None if testing is None else list(testing.examples),
         "test_share": test_share,
         "race": race,
+        "max_demos": settings.pop("max_demos"),
+        "retrieve": settings.pop("retrieve") or None,
     }
     newer |= {"models": list(models) or None, "target": target, "reflection_model": reflection_model}
     settings |= {name: value for name, value in newer.items() if value is not None}

@@ -54,24 +54,31 @@ def _span(bounds: Iterable[str]) -> str:
 
 def print_trade_offs(result: Mapping[str, Any]) -> None:
     """Print score against cost, if the optimization compared them."""
+    _print_points(
+        [(one["model"], one) for one in result.get("trade_offs", ())], "model", result["best"], "score against cost"
+    )
+    _print_points(result.get("kinds", {}).items(), "kind", result["best"], "the best of each kind of demos")
+
+
+def _print_points(points: Iterable[tuple[str, Mapping[str, Any]]], heading: str, best: int, title: str) -> None:
     from meshnode.cli.runs.rows import format_interval
 
     rows = [
         (
             one["trial"],
-            one["model"],
+            label,
             one["demos"],
             f"{one['score']:.2f}",
             format_interval(one),
             one["examples"],
             "-" if one["usd_per_1000"] is None else amount(one["usd_per_1000"]),
-            "chosen" if one["trial"] == result["best"] else "",
+            "chosen" if one["trial"] == best else "",
         )
-        for one in result.get("trade_offs", ())
+        for label, one in points
     ]
     if rows:
-        columns = ("#trial", "model", "#demos", "#score", "95 % interval", "#examples", "#USD per 1,000 calls", "")
-        print_table(columns, rows, title="score against cost")
+        columns = ("#trial", heading, "#demos", "#score", "95 % interval", "#examples", "#USD per 1,000 calls", "")
+        print_table(columns, rows, title=title)
 
 
 def target_pairs(result: Mapping[str, Any]) -> dict[str, str]:

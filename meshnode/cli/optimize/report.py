@@ -17,7 +17,9 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, or the base if that tested better, and print the result."""
     from meshnode.cli.runs.rows import format_spend, print_program_warnings
     from meshnode.evaluation.conditions import measurement_warnings
+    from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
     from meshnode.optimization.held_out import why_worse
+    from meshnode.programs.nearest_demos import is_retrieval
 
     if why := why_worse(result):
         print_status(f"warning: the result is worse than the base: {why}" + (f"; {out} has the base" if out else ""))
@@ -30,15 +32,19 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     for warning in measurement_warnings(result):
         print_status(f"warning: {warning}")
     print_program_warnings(result)
+    if is_retrieval(result["state"].get("demos")):
+        print_status(f"note: {RETRIEVAL_NOTICE}")
     if as_json:
         print_json(result)
         return
     print_trials(result["trials"])
     print_trade_offs(result)
+    is_untested = result.get("complete") is False and "held_out" not in result
     dropped = sum("dropped" in one for one in result["trials"])
     print_pairs(
         {
             **held_out_pairs(result.get("held_out"), result["best"]),
+            **({"improvement": "not tested; the budget ran out"} if is_untested else {}),
             "score": f"{result['score']:.2f} (trial {result['best']}; base {result['base_score']:.2f})",
             **({"model": result["state"]["mesh_model"]} if "mesh_model" in result["state"] else {}),
             **target_pairs(result),

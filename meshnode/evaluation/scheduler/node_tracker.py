@@ -31,7 +31,7 @@ class NodeTracker:
 
     local_slots: local concurrency if this node advertises no slots, as with a client that runs its own app.
     wait_for_nodes: wait without limit while no node is usable; `wait_reason` then says why.
-    needs_options: use only nodes that understand `TaskOptions`.
+    min_format: use only nodes whose `Member.format` is at least this.
     """
 
     def __init__(
@@ -45,9 +45,9 @@ class NodeTracker:
         tags: Mapping[str, str],
         local_slots: int,
         wait_for_nodes: bool = False,
-        needs_options: bool = False,
+        min_format: int = 0,
     ) -> None:
-        self._min_format = OPTIONS_FORMAT if needs_options else 0
+        self._min_format = min_format
         self._wait_for_nodes = wait_for_nodes
         self.wait_reason: str | None = None
         self._mesh = mesh

@@ -18,6 +18,7 @@
     optimizers           parallel Evaluate, BootstrapFewShot and RandomSearch
     wide_gepa            GEPA with concurrent reflections
     teleprompters        the optimizers of `meshnode.dspy`; report: what they attach to their result
+    nearest              a program that retrieves its demos
     script_program       runs a script's own module for their search
     evaluation_store     stores the outcome of mesh.Evaluate as a run
     internals            guarded access to private DSPy and LiteLLM APIs

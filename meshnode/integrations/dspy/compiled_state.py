@@ -7,12 +7,14 @@ from typing import Any
 
 import structlog
 
-from meshnode.core.text.json_text import from_json
+from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, state
 from meshnode.integrations.dspy.codec import NotSerializable
+from meshnode.integrations.dspy.nearest import WithNearestDemos, take_retrieval
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.integrations.dspy_requests import redirected
+from meshnode.programs.nearest_demos import Retrieval
 from meshnode.programs.state_validation import split_model
 
 log = structlog.get_logger("meshnode.dspy")
@@ -20,20 +22,23 @@ log = structlog.get_logger("meshnode.dspy")
 
 def state_of(module: Any) -> bytes:
     """Serialize a program's state for nodes. Raises InvalidInput if it is not serializable."""
+    if isinstance(module, WithNearestDemos):
+        return to_json(module.state_around(from_json(state_of(module.program))))
     try:
         return state.dump(module, classes_of(module))
     except NotSerializable as error:
         raise InvalidInput(f"cannot send the program's state: {error} is not serializable") from None
 
 
-def apply_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
-    """Apply a state saved by DSPy or found by `mesh.optimize`, as a node would.
+def apply_state(module: Any, data: bytes, models: Sequence[Any]) -> Retrieval | None:
+    """Apply a state saved by DSPy or found by `mesh.optimize`, as a node would. Return its retrieval, if any.
 
     Raises InvalidInput, or AppError if it belongs to another program.
     """
     classes = classes_of(module)
     own, model = split_model(data)
-    rest, shown, _ = demos.take(own or b"{}")
+    own, retrieval = take_retrieval(own or b"{}", module)
+    rest, shown, _ = demos.take(own)
     try:
         state.apply(rest, module, classes, models)
     except NotSerializable as error:
@@ -49,3 +54,4 @@ def apply_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
             f"a dspy.Module cannot hold shared variables; the state has {', '.join(variables)}: set "
             "them with mesh.variables.set"
         )
+    return retrieval

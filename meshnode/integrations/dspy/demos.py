@@ -72,9 +72,9 @@ def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
             if unknown := sorted(demo.keys() - predictors.keys()):
                 raise InvalidInput(f"a demo refers to unknown predictors: {', '.join(unknown)[:200]}")
             for name, fields in demo.items():
-                shown[name].append(dspy.Example(augmented=True, **_fields(fields, classes)))
+                shown[name].append(dspy.Example(augmented=True, **decode_fields(fields, classes)))
         else:
-            plain.append(dspy.Example(**_fields(demo, classes)))
+            plain.append(dspy.Example(**decode_fields(demo, classes)))
     for name, predictor in predictors.items():
         predictor.demos = [*shown[name], *plain]
 
@@ -146,7 +146,12 @@ class BootstrappedProgram:
         return dspy.Example(**fields).with_inputs(*self._inputs_of(fields))
 
     def _plain(self, demo: Any) -> dict[str, Any]:
-        return {name: _encode_value(value, self._classes) for name, value in demo.items() if name != "augmented"}
+        return encode_fields(demo, self._classes)
+
+
+def encode_fields(demo: Any, classes: Classes) -> dict[str, Any]:
+    """Return a demo's fields as JSON values. Raises InvalidInput."""
+    return {name: _encode_value(value, classes) for name, value in demo.items() if name != "augmented"}
 
 
 def _encode_value(value: Any, classes: Classes) -> Any:
@@ -162,7 +167,8 @@ def _encode_value(value: Any, classes: Classes) -> Any:
         raise InvalidInput(f"a demo holds {error}, which is not serializable") from None
 
 
-def _fields(written: Mapping[str, Any], classes: Classes) -> dict[str, Any]:
+def decode_fields(written: Mapping[str, Any], classes: Classes) -> dict[str, Any]:
+    """Decode the result of `encode_fields`. Raises InvalidInput."""
     return {name: _read(value, classes) for name, value in written.items()}
 
 

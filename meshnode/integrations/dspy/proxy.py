@@ -18,6 +18,7 @@ from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.integrations.dspy.compiled_state import apply_state
 from meshnode.integrations.dspy.link import Link
+from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.structure import submodules
 from meshnode.programs.isolation.copy_on_write_arrays import untouched
 
@@ -35,9 +36,12 @@ def remote(link: Link, name: str, program: Any = None) -> Any:
 
     Raises AppError (unknown program, or not a dspy.Module) or InvalidInput (`program` has a different structure).
     """
+    if isinstance(program, WithNearestDemos):
+        return WithNearestDemos(remote(link, name, program.program), program.index.retrieval)
     module = link.build(name)
     if program is not None and not isinstance(program, dspy.Module):
-        apply_state(module, state_as_json(program), link.known_models())
+        if (retrieval := apply_state(module, state_as_json(program), link.known_models())) is not None:
+            return WithNearestDemos(remote(link, name, module), retrieval)
     elif program is not None:
         module = local(program)
         if not link.fits(name, module):
@@ -110,6 +114,8 @@ def proxied(link: Link, name: str, base: type) -> type:
         "deepcopy": copied,
         "__reduce_ex__": reduce,
     }
+    if "__firstlineno__" in vars(base):  # from Python 3.13 on, `inspect` finds a class's source by it
+        body["__firstlineno__"] = vars(base)["__firstlineno__"]
     if hasattr(base, "aforward"):
 
         @functools.wraps(base.aforward)

@@ -10,7 +10,9 @@ import msgspec
 
 from meshnode.core.text.money import dollars
 from meshnode.jobs.startup._meshnode_evaluations import report_result
+from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
 from meshnode.optimization.results import HeldOut
+from meshnode.optimization.tradeoff import TradeOff
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -22,6 +24,7 @@ class Report:
     model: the name of the chosen LM, if there was a choice. target, meets_target: the option, and whether it is met.
     usd_per_1000: the cost of 1,000 calls of the result. spent_usd: that of the search. Both are None if unknown.
     complete: False if the budget ended the search. trials: a summary of each candidate.
+    kinds: the best candidate with each kind of demos, on the scoring set. retrieves: the result has the nearest ones.
     """
 
     held_out: HeldOut | None
@@ -33,6 +36,8 @@ class Report:
     spent_usd: float | None = None
     complete: bool = True
     trials: list[dict[str, Any]] = field(default_factory=list)
+    kinds: dict[str, TradeOff] = field(default_factory=dict)
+    retrieves: bool = False
 
     @property
     def score(self) -> float | None:
@@ -42,7 +47,7 @@ class Report:
         return self.held_out.base_score if self.kept_base else self.held_out.score
 
     def __repr__(self) -> str:
-        return "\n".join(f"{label:16}{text}" for label, text in self._pairs().items())
+        return "\n".join(f"{label:15} {text}" for label, text in self._pairs().items())
 
     def __deepcopy__(self, _: Any) -> Report:
         return self
@@ -52,7 +57,8 @@ class Report:
         return SimpleNamespace, (), msgspec.to_builtins(self) | {"score": self.score}
 
     def _pairs(self) -> dict[str, str]:
-        pairs = {"held-out score": "none; give a testset, or at least 40 examples"}
+        advice = "give a testset, or at least 40 examples" if self.complete else "the budget ran out; raise budget_usd"
+        pairs = {"held-out score": f"none; {advice}"}
         if (found := self.held_out) is not None:
             interval = None if self.kept_base else found.interval
             within = "" if interval is None else f"95 % interval {interval[0]:.2f} to {interval[1]:.2f}; "
@@ -74,6 +80,11 @@ class Report:
             pairs["cost"] = f"{dollars(self.usd_per_1000)} per 1,000 calls"
         if self.spent_usd is not None:
             pairs["spent"] = dollars(self.spent_usd) + ("" if self.complete else "; the budget ended the search")
+        for kind, one in self.kinds.items():
+            cost = "cost unknown" if one.usd_per_1000 is None else f"{dollars(one.usd_per_1000)} per 1,000 calls"
+            pairs[kind] = f"{one.score:.2f} on {one.examples} scoring examples; {cost}"
+        if self.retrieves:
+            pairs["note"] = f"{RETRIEVAL_NOTICE}; load its file with meshnode.dspy.load"
         return pairs
 
 

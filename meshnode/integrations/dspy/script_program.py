@@ -31,6 +31,7 @@ from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import propose_whole
@@ -39,6 +40,7 @@ from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.reflective import WIDTH
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF, Reflection
 from meshnode.optimization.search_space import State, digest
+from meshnode.programs.nearest_demos import fixed_demos, retrieval_in
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions, fact
 from meshnode.programs.tasks.result import Observed
@@ -103,17 +105,20 @@ class ScriptProgram:
         module = self._student.deepcopy()
         for name, predictor in module.named_predictors():  # without those of compiled submodules
             if "demos" in state:
-                predictor.demos = [one for demo in state["demos"] if (one := self._demo(demo, name)) is not None]
+                predictor.demos = [one for demo in fixed_demos(state) if (one := self._demo(demo, name)) is not None]
             if name in state.get("instructions", ()):
                 predictor.signature = predictor.signature.with_instructions(state["instructions"][name])
         if MODEL in state:
             for predictor in named_predictors(module).values():
                 predictor.lm = self._models[state[MODEL]]
-        return module
+        if (retrieval := retrieval_in(state)) is None:
+            return module
+        examples = [dict(self._examples[row[ROW]]) for row in retrieval.examples]
+        return WithNearestDemos(module, replace(retrieval, examples=examples))
 
     def instructions_of(self, state: State) -> dict[str, str]:
         """Return the instructions in a state, by predictor."""
-        return {name: one.signature.instructions for name, one in self.build(state).named_predictors()}
+        return {name: one.signature.instructions for name, one in self.build({**state, "demos": []}).named_predictors()}
 
     def spent(self) -> Spent | None:
         """Return the usage of the program, the metric and the reflections so far, at list prices."""
@@ -182,6 +187,8 @@ class ScriptProgram:
         reply = TaskReply(observed=Observed((fact("models", options.model, {}),)), is_paid=True)
         try:
             module, lm = self._running_copy(task.state, options.model, options.cache)
+            if isinstance(module, WithNearestDemos):
+                module = module.for_call(**example.inputs())
             with dspy.context(lm=lm, trace=trace, **{OBSERVER_SETTING: observer}):
                 prediction = module(**example.inputs())
             reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge

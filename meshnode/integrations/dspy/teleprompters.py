@@ -19,6 +19,7 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.proxy import slots_of
 from meshnode.integrations.dspy.report import Report, attach
 from meshnode.integrations.dspy.script_program import ScriptProgram
@@ -27,7 +28,7 @@ from meshnode.optimization import held_out
 from meshnode.optimization.data_split import find_inputs
 from meshnode.optimization.in_process import lone_mesh
 from meshnode.optimization.optimizer import run_optimization
-from meshnode.optimization.reflective.wide_steps import width_for_threads
+from meshnode.optimization.reflective import width_for_threads
 from meshnode.optimization.request import InProcessRequest, optimization_request, unseen_part
 from meshnode.optimization.results import OptimizationResult, summary
 from meshnode.programs.state_validation import MODEL
@@ -47,7 +48,10 @@ class Optimize(Teleprompter):
     target: a score, such as 85. The result is then the cheapest program that reaches it, or else the best one.
     reflection_lm: writes instructions with GEPA. Without it, only demos and models vary.
     budget_usd: ends the search once about this much is spent, at list prices.
-    max_trials: the number of candidates, including the base. max_demos: for each predictor; 0 for none.
+    max_trials: the number of candidates, including the base.
+    max_demos: for each predictor; 0 for none. By default 8, and one set of up to 32 is tried too.
+    retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is its
+        attribute `program`, and its file is read by `meshnode.dspy.load`.
     num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`. seed: of all random choices.
     """
 
@@ -60,7 +64,8 @@ class Optimize(Teleprompter):
         reflection_lm: Any = None,
         budget_usd: float | None = None,
         max_trials: int = 20,
-        max_demos: int = 8,
+        max_demos: int | None = None,
+        retrieve: bool = False,
         num_threads: int | None = None,
         seed: int = 0,
     ) -> None:
@@ -71,7 +76,7 @@ class Optimize(Teleprompter):
             raise InvalidInput(f"num_threads is {num_threads!r}; give an integer of 1 or more")
         self.metric, self.lms, self.target, self.reflection_lm = metric, lms, target, reflection_lm
         self.budget_usd, self.max_trials, self.max_demos = budget_usd, max_trials, max_demos
-        self.num_threads, self.seed = num_threads, seed
+        self.num_threads, self.seed, self.retrieve = num_threads, seed, retrieve
 
     def compile(
         self,
@@ -90,6 +95,8 @@ class Optimize(Teleprompter):
         """
         if not isinstance(student, dspy.Module) or not student.predictors():
             raise InvalidInput("the program must be a dspy.Module with a predictor that is not compiled yet")
+        if isinstance(student, WithNearestDemos):
+            raise InvalidInput("this program retrieves its demos; optimize its attribute `program` with retrieve=True")
         models: dict[str, Any] = {}
         for number, lm in enumerate(self.lms, 1):
             models[f"{lm.model} ({number})" if lm.model in models else lm.model] = lm
@@ -117,6 +124,10 @@ class Optimize(Teleprompter):
             meets_target=found.meets_target,
             usd_per_1000=None if program.unpriced else chosen.usd_per_1000,
             spent_usd=None if found.spent is None or found.spent.unpriced_calls else found.spent.usd,
+            kinds={
+                kind: replace(one, usd_per_1000=None) if program.unpriced else one for kind, one in found.kinds.items()
+            },
+            retrieves=isinstance(best, WithNearestDemos),
             complete=found.complete,
             trials=[summary(replace(one, cost_usd=None) if program.unpriced else one) for one in found.trials],
         )
@@ -140,6 +151,7 @@ class Optimize(Teleprompter):
             "train": None if valset is None else train,
             "test": None if testset is None else program.rows(testset, "testset"),
             "models": models,
+            "retrieve": self.retrieve,
             "distributed": False,
             "task_timeout_s": TASK_TIMEOUT_S,
             **{one: getattr(self, one) for one in ("target", "budget_usd", "max_trials", "max_demos", "seed")},

@@ -15,10 +15,9 @@ import structlog
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
-from meshnode.optimization.reflective import MINIBATCH
+from meshnode.optimization.reflective import MINIBATCH, require_gepa, width_for_threads
 from meshnode.optimization.reflective.contents import without_thinking
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF
-from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling, width_for_threads
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 
 log = structlog.get_logger("meshnode.dspy")
@@ -46,12 +45,15 @@ class MeshGEPA(dspy.GEPA):
     ) -> None:
         if width is not None and (not isinstance(width, int) or width < 1):
             raise InvalidInput(f"width is {width!r}; give the number of proposals in each step, 1 or more")
+        require_gepa()
         super().__init__(metric, **options)
         self._width = width
         self._mesh_threads = mesh_threads
 
     def compile(self, student: Any, **options: Any) -> Any:
         """Return the best program; see `dspy.GEPA`."""
+        from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling  # needs a recent gepa
+
         own = self.custom_instruction_proposer
         [adapter] = internals.use(internals.GEPA_ADAPTER)
         stock = adapter(student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own)

@@ -26,6 +26,7 @@ from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import NotSerializable, decode
 from meshnode.integrations.dspy.lm_serialization import as_models, check_sampling, make, make_adapter
+from meshnode.integrations.dspy.nearest import take_retrieval, with_nearest
 from meshnode.integrations.dspy.recording import (
     FailureCallback,
     MetricsUsageTracker,
@@ -43,6 +44,7 @@ from meshnode.optimization.reflective import INSTRUCTIONS_HERE, RECORDS_HERE, Me
 from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
+from meshnode.programs.nearest_demos import NearestIndex
 from meshnode.programs.tasks.observation import current_observer, fact
 from meshnode.programs.tasks.ownership import current_owner
 
@@ -80,6 +82,7 @@ class ServedProgram:
         self._models = models
         self._metrics = metrics
         self._keeps = keeps
+        self._nearest: NearestIndex | None = None
         self._take(Built(module, package=package))
 
     def _take(self, built: Built) -> None:
@@ -89,6 +92,7 @@ class ServedProgram:
 
     def with_state(self, data: bytes) -> Callable[[Mapping[str, Any]], Any]:
         """Return a copy with this state applied. Raises InvalidInput or AppError."""
+        data, retrieval = take_retrieval(data, self._module)
         data, shown, wanted = demos.take(data)
 
         def change(module: Any) -> None:
@@ -103,6 +107,7 @@ class ServedProgram:
                 demos.show(module, shown, self._classes)
 
         served = copy.copy(self)
+        served._nearest = None if retrieval is None else NearestIndex(retrieval)
         served._take(self._built.variant(change, dspy.Module))
         if wanted is None:
             return served
@@ -169,7 +174,7 @@ class ServedProgram:
                 f"with --map {wanted[0]}=COLUMN"
             )
         with self._minimal_context():
-            module = self._fresh()
+            module = self._fresh() if self._nearest is None else with_nearest(self._fresh(), self._nearest, given)
             try:
                 return as_mapping(module(**given))
             finally:

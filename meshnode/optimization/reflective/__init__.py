@@ -13,10 +13,28 @@ GEPA's own checkpoint is a pickle, and is not used. As in a job, a resumed run s
 stored rows answer its requests.
 """
 
+from importlib import import_module
 from typing import Any
+
+from meshnode.errors import ConfigError
 
 Messages = list[dict[str, Any]]
 
 INSTRUCTIONS_HERE, RECORDS_HERE = "<meshnode instructions>", "<meshnode records>"  # in the template of DSPy's prompt
 WIDTH = 12  # proposals in each step
 MINIBATCH = 3  # examples for each reflection; GEPA's default
+
+
+def width_for_threads(threads: int) -> int:
+    """Return the widest step that so many threads run in a few waves."""
+    return max(2, min(WIDTH, threads // 2))
+
+
+def require_gepa() -> None:
+    """Import `gepa`, which takes a while. Raises ConfigError if it is too old, as an older DSPy requires it to be."""
+    try:
+        import_module(f"{__name__}.adapter")
+    except ImportError:
+        raise ConfigError(
+            "reflection needs gepa 0.1.4 or later; pip install -U 'gepa<0.2' dspy, or search without it"
+        ) from None

@@ -14,6 +14,7 @@ from meshnode.optimization.reflective import MINIBATCH, WIDTH, Messages
 from meshnode.optimization.score_scale import real_scores, tops_out_at_one
 from meshnode.optimization.search_space import Candidate, Space, State, Trial, best_of
 from meshnode.optimization.strategies import Overhead
+from meshnode.programs.nearest_demos import fixed_demos
 from meshnode.programs.state_validation import MODEL
 
 if TYPE_CHECKING:
@@ -152,7 +153,7 @@ class Gepa:
         return trial.meets_target or (is_all_ones and self._perfect_score(trial) == 1)
 
     def _perfect_score(self, trial: Trial) -> float:
-        if self._space.version < 3:
+        if not self._space.rules.any_scale:
             return 1.0 if max(self._scores_of(trial)) <= 1 else math.inf
         return 1.0 if tops_out_at_one(real_scores(self._trials)) else math.inf
 
@@ -178,10 +179,10 @@ class Gepa:
         texts = dict(instructions) if isinstance(instructions, Mapping) else {ONLY: instructions}
         self._first, self._has_predictors = texts, isinstance(instructions, Mapping)
         # The program would copy the answers of its demos.
-        unseen = [example for example in self._space.demos if example not in state.get("demos", ())]
+        unseen = [example for example in self._space.demos if example not in fixed_demos(state)]
         train = unseen if len(unseen) >= self._counts["minibatch"] else self._space.demos
         counts = self._counts | {"minibatch": min(self._counts["minibatch"], len(train))}
-        if set(real_scores(self._trials)) == {1.0} and self._space.version > 2:
+        if set(real_scores(self._trials)) == {1.0} and self._space.rules.any_scale:
             counts["patience"] = min(counts["patience"], PATIENCE_AT_ONE)
         self._thread = GepaThread(
             texts,
@@ -190,7 +191,7 @@ class Gepa:
             **counts,
             seed=self._rng.getrandbits(32),
             perfect_score=self._perfect_score(first),
-            marks_failures=self._space.version > 2,
+            marks_failures=self._space.rules.any_scale,
             template=side_runs.prompt_template,
         )
         return self._thread

@@ -21,11 +21,6 @@ MIN_STEPS = 8  # that a budget should allow
 CHEAP_SHARE, STUCK_SHARE = 0.125, 0.5
 
 
-def width_for_threads(threads: int) -> int:
-    """Return the widest step that so many threads run in a few waves."""
-    return max(2, min(WIDTH, threads // 2))
-
-
 class WideSampling:
     """A GEPA sampling strategy for up to `width` proposals a step, each on its own minibatch.
 

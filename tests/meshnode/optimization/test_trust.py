@@ -9,7 +9,7 @@ import pytest
 from meshnode.cli.optimize.report import report
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.evaluation.scheduler import node_tracker
+from meshnode.evaluation import coordinator
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
 from meshnode.optimization import request
 from meshnode.optimization.data_split import find_inputs, take_demos, take_test
@@ -129,7 +129,7 @@ def overfit():
 
 
 def test_a_target_that_the_test_does_not_confirm_is_not_met(monkeypatch):
-    monkeypatch.setattr(node_tracker, "OPTIONS_FORMAT", 0)  # the stand-in node advertises the first format
+    monkeypatch.setattr(coordinator, "OPTIONS_FORMAT", 0)  # the stand-in node advertises the first format
     result = overfit().simulate([1], 40, test=TEST, target=90)
     assert (result.score, result.meets_target, result.held_out.score) == (100, False, 0)
 

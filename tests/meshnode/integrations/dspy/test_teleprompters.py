@@ -2,12 +2,14 @@
 
 import json
 import re
+import sys
 from collections import Counter
 
 import dspy
 import pytest
 
-from meshnode.dspy import GEPA, Optimize
+import meshnode
+from meshnode.dspy import GEPA, Optimize, load
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.jobs.startup._meshnode_evaluations import FILE
 from meshnode.runs.score_history import ScoreRecorder
@@ -131,4 +133,52 @@ def test_the_budget_ends_the_search(router):
 def test_examples_without_inputs_are_rejected(router):
     with pytest.raises(InvalidInput, match=r"trainset\[0\].*with_inputs"):
         Optimize(routed).compile(dspy.Predict("ticket -> team"), trainset=[dspy.Example(ticket="a")])
+    assert not router.bodies
+
+
+class Checked(dspy.Module):
+    def __init__(self):
+        self.draft, self.check = dspy.Predict("ticket -> team"), dspy.Predict("draft, ticket -> team")
+
+    def forward(self, ticket):
+        return self.check(draft=self.draft(ticket=ticket).team, ticket=ticket)
+
+
+@pytest.mark.parametrize("build", [Checked, lambda: dspy.Predict("ticket -> team")])
+def test_a_retrieving_result_saves_loads_promotes_and_runs_remotely(router, tmp_path, build):
+    best = Optimize(routed, retrieve=True, max_demos=1, max_trials=4).compile(build(), **DATA)
+    assert (best.report.score, best.report.retrieves) == (100, True)
+    assert re.search(r"nearest examples 100.00 .* per 1,000 calls\n.*prompt caches", str(best.report))
+    best.save(file := tmp_path / "best.json")
+    with pytest.raises(KeyError):
+        build().load(file)
+    app, rows = meshnode.App(), [one.toDict() for one in DATA["testset"]]
+    app.program("route")(lambda: build())
+    app.lm(lambda: router.lm("gpt-4o-mini"))
+    app.metric("same")(lambda example, prediction: example["team"] == prediction["team"])
+    with meshnode.connect(app=app) as mesh:
+        for program in (best.deepcopy(), load(build(), file), mesh.remote("route", best), mesh.remote("route", file)):
+            assert all(routed(one, program(ticket=one.ticket)) for one in DATA["testset"])
+        assert mesh.evaluate("route", rows, metric="same", state=best).score == 100
+        mesh.programs.promote("route", file)
+        assert mesh.evaluate("route", rows, metric="same").score == 100
+        assert mesh.optimize("route", rows, metric="same", max_trials=2).trials[1].failed == 0
+
+
+def test_a_budget_that_ends_before_the_test_is_named_as_the_cause(router):
+    student = dspy.Predict("ticket -> team")
+    first_pass = Optimize(routed, max_trials=1).compile(student, **DATA | {"testset": None}).report
+    best = Optimize(routed, budget_usd=0.999 * first_pass.spent_usd).compile(student, **DATA)
+    assert "none; the budget ran out" in str(best.report)
+    with pytest.raises(meshnode.BudgetUsedUp, match="one pass of the unchanged program"):
+        Optimize(routed, budget_usd=0.0001).compile(student, trainset=tickets(0, 200))
+
+
+def test_only_reflection_needs_a_recent_gepa(router, monkeypatch):
+    monkeypatch.delitem(sys.modules, "meshnode.optimization.reflective.adapter", raising=False)
+    monkeypatch.setitem(sys.modules, "gepa.proposer.reflective_mutation.reflection_lm", None)
+    assert Optimize(routed, **SMALL).compile(dspy.Predict("ticket -> team"), **DATA).report.score == 100
+    router.bodies.clear()
+    with pytest.raises(meshnode.ConfigError, match="reflection needs gepa"):
+        Optimize(routed, reflection_lm=router.lm("writer")).compile(dspy.Predict("ticket -> team"), **DATA)
     assert not router.bodies

@@ -1,0 +1,90 @@
+"""`Optimize` beside DSPy's random search and `KNNFewShot`, on a `dspy.Predict` and the model of `real_model`.
+
+    python -m benchmarks.demos.dspy_peers DATA
+
+An adapter writes that benchmark's plain prompt, because the model cannot follow DSPy's. `KNNFewShot` embeds with
+all-MiniLM-L6-v2, which needs transformers. Our result is saved and loaded before it is tested.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import sys
+import tempfile
+import threading
+from collections import defaultdict
+from pathlib import Path
+from statistics import fmean
+
+import dspy
+import torch
+from transformers import AutoModel, AutoTokenizer
+
+from benchmarks.demos.baselines import VALIDATION, K
+from benchmarks.demos.classifier import Classifier
+from benchmarks.demos.public_tasks import LABELS, sample
+from benchmarks.demos.real_model import SEEDS, paired
+from meshnode.dspy import Optimize, load
+
+EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
+SIGNATURE = "text -> answer"
+
+
+class PlainPrompt(dspy.Adapter):
+    def __init__(self, model: Classifier, labels: tuple[str, ...]) -> None:
+        super().__init__()
+        self._model, self._labels, self._lock = model, labels, threading.Lock()
+
+    def __call__(self, _lm, *, demos, inputs, **_):
+        with self._lock:
+            return [{"answer": self._model.classify(self._labels, demos, [inputs["text"]])[0]}]
+
+
+def same(example, prediction, _trace=None) -> bool:
+    return example.answer == prediction.answer
+
+
+def ours(train: list):
+    with tempfile.TemporaryDirectory() as folder:
+        Optimize(same, retrieve=True).compile(dspy.Predict(SIGNATURE), trainset=train).save(f"{folder}/best.json")
+        return load(dspy.Predict(SIGNATURE), f"{folder}/best.json")
+
+
+def random_search(train: list):
+    search = dspy.BootstrapFewShotWithRandomSearch(same, max_labeled_demos=K, num_threads=1)
+    return search.compile(dspy.Predict(SIGNATURE), trainset=train[VALIDATION:], valset=train[:VALIDATION])
+
+
+def knn_few_shot(train: list):
+    tokenizer, encoder = AutoTokenizer.from_pretrained(EMBEDDER), AutoModel.from_pretrained(EMBEDDER)
+
+    @torch.inference_mode()
+    def embed(texts):
+        means = [encoder(**tokenizer(text, return_tensors="pt")).last_hidden_state.mean(1) for text in texts]
+        return torch.nn.functional.normalize(torch.cat(means)).numpy()
+
+    # By default, it would bootstrap its demos with further model calls for each input.
+    return dspy.KNNFewShot(K, train, embed, max_bootstrapped_demos=0).compile(dspy.Predict(SIGNATURE))
+
+
+def main(data: Path) -> None:
+    model, scores = Classifier(data / "answers.db"), defaultdict(list)
+    for task in LABELS:
+        problem = sample(data, task, SEEDS[0], model.token_of)
+        train = [dspy.Example(one).with_inputs("text") for one in problem.train]
+        dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=PlainPrompt(model, problem.labels))
+        for method in (ours, random_search, knn_few_shot):
+            model.calls = model.tokens = 0
+            with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+                program = method(train)
+                cost = f"{model.calls} calls, {model.tokens} tokens"
+                score = 100 * fmean(program(text=one["text"]).answer == one["answer"] for one in problem.test)
+            scores[method].append(score)
+            print(f"{task}, {method.__name__}: {score:.1f}; {cost}", flush=True)
+    for rival in (random_search, knn_few_shot):
+        print(f"over {rival.__name__}:", paired([a - b for a, b in zip(scores[ours], scores[rival], strict=True)]))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

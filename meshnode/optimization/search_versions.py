@@ -1,0 +1,38 @@
+"""The rules of each version of the search.
+
+Resuming replays the strategy, so a stored run must be searched by the rules that it started with. To change what a
+search proposes or how it scores, add a rule and a version here.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.racing import FINALISTS
+
+
+class SearchRules(NamedTuple):
+    """The behavior of one version. The defaults are those of version 1."""
+
+    races: bool = False
+    holds_out: bool = False  # sets test examples aside
+    draws_evenly: bool = False  # diverse demos, and each listed value before any repeats
+    checks_candidates: bool = False  # builds a sample of them before the first call
+    splits_by_inputs: bool = False  # instead of by whole rows
+    any_scale: bool = False  # otherwise a failure scores 0, and 1 is perfect
+    finalists: float = 0.0  # see `drop_trailing`
+    races_kinds: bool = False  # also tries the nearest examples and a larger set
+
+
+RULES = {1: SearchRules()}
+RULES[2] = RULES[1]._replace(races=True, holds_out=True, draws_evenly=True, checks_candidates=True)
+RULES[3] = RULES[2]._replace(splits_by_inputs=True, any_scale=True, finalists=FINALISTS)
+RULES[4] = RULES[3]._replace(races_kinds=True)
+
+
+def rules_of(version: int) -> SearchRules:
+    """Return a version's rules. Raises InvalidInput for one of a later release."""
+    if version not in RULES:
+        raise InvalidInput(f"this run has search version {version}; upgrade meshnode to resume it")
+    return RULES[version]
