@@ -47,6 +47,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     applies_state_model: its release knows the key "mesh_model" of a program's state.
     offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.
     live_values: its release publishes and forwards live values (`meshnode.core.live`).
+    protocol_level: grows with each release that adds capabilities; 0 before release 0.5.
     started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
 
@@ -80,6 +81,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     started: int = 0
     offers_digest: str = ""
     splits_by_inputs: bool = False
+    protocol_level: int = 0
 
 
 class MemberChange(msgspec.Struct, frozen=True):

@@ -21,7 +21,7 @@ from channels.zeromq import open_channels
 from consensus.machines import formats
 from meshnode import __version__
 from meshnode.cluster.membership.messages import Record
-from meshnode.cluster.membership.release_info import NOT_REACHED, ReleaseInfo
+from meshnode.cluster.membership.release_info import NOT_REACHED, PROTOCOL_LEVEL, ReleaseInfo
 from meshnode.cluster.membership.udp_transport import open_socket
 from meshnode.cluster.relay.monitor import Policy
 from meshnode.cluster.relay.network import RelayNetwork
@@ -150,6 +150,7 @@ def record_of(
             diskless=config.data_dir is None,
             outbound_only=config.outbound_only,
             accepts_apps=profile.accepts_apps,
+            protocol_level=PROTOCOL_LEVEL,
             races=True,
             splits_by_inputs=True,
             live_values=True,

@@ -133,10 +133,7 @@ class TaskService:
         if self._pool.programs() != self._offered:
             self._offered = self._pool.programs()
             if self._offer is not None:
-                try:
-                    self._offer(self._offered)
-                except MeshError as error:
-                    log.error("failed to advertise this node's programs", error=str(error))
+                self._offer(self._offered)
         versions = self._pool.versions  # several during a reload, none without a worker
         if self._on_version is not None and len(versions) == 1 and versions[0] != self._version:
             self._version = versions[0]

@@ -83,6 +83,7 @@ class MemberEntry:
             outbound_only=about.outbound_only,
             accepts_apps=about.accepts_apps,
             default_cache=about.default_cache,
+            protocol_level=about.protocol_level,
             races=about.races,
             splits_by_inputs=about.splits_by_inputs,
             live_values=about.live_values,

@@ -384,9 +384,7 @@ def check_size(record: Record) -> None:
     """Raise TooLarge if a record exceeds the gossip size limits."""
     took = metadata_bytes(record.tags, record.programs)
     if took > METADATA_BYTES:
-        raise TooLarge(
-            f"tags and program names take {took} bytes, the cap is {METADATA_BYTES}; use fewer or shorter ones"
-        )
+        raise TooLarge(f"tags take {took} bytes, the cap is {METADATA_BYTES}; use fewer or shorter ones")
     whole = len(encode(Alive(record)))
     if whole > RECORD_BYTES:
         raise TooLarge(

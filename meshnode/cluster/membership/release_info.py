@@ -16,11 +16,15 @@ from consensus.machines.formats import FIRST
 from meshnode.mesh import VoterMode
 
 TAG = "meshnode.release"
+PROGRAMS_TAG = "meshnode.programs"  # see `program_lists`
+#: Raise this for a new capability, instead of adding a trait. 1: release 0.5.
+PROTOCOL_LEVEL = 1
 _UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
 _MAX_TAG_LENGTH = 64
 _DIGEST_LENGTH = 6
 _DIRECT_LINKS = "d"
 # The seventh field has a letter for the voter mode, one for each trait that applies, and one for `accepts_apps`.
+# Its digits are the protocol level.
 _VOTER_LETTERS: dict[VoterMode, str] = {"auto": "a", "always": "y", "never": "n"}
 _TRAIT_LETTERS = {
     "battery": "b",
@@ -65,6 +69,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     live_values: bool = False
     splits_by_inputs: bool = False
     offers_digest: str = ""
+    protocol_level: int = 0
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""
@@ -72,7 +77,7 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
         letters = _VOTER_LETTERS[self.voter] if self.voter is not None else ""
         letters += "".join(letter for trait, letter in _TRAIT_LETTERS.items() if getattr(self, trait))
         letters += _ACCEPT_LETTERS[self.accepts_apps] if self.accepts_apps is not None else ""
-        text += f" {_DIRECT_LINKS if self.direct_links else ''} {letters}"
+        text += f" {_DIRECT_LINKS if self.direct_links else ''} {letters}{self.protocol_level or ''}"
         if len(text) + 1 + len(self.offers_digest) <= _MAX_TAG_LENGTH:  # a longer tag would be ignored altogether
             text += f" {self.offers_digest}"
         return {**tags, TAG: text.rstrip()}
@@ -97,9 +102,10 @@ def parse_release_info(text: str) -> ReleaseInfo:
         **{trait: letter in letters for trait, letter in _TRAIT_LETTERS.items()},
         accepts_apps=next((accepts for accepts, letter in _ACCEPT_LETTERS.items() if letter in letters), None),
         offers_digest=offers_digest if len(offers_digest) == _DIGEST_LENGTH else "",
+        protocol_level=int("".join(letter for letter in letters if letter in "0123456789") or 0),
     )
 
 
 def user_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
     """Return only the user-defined tags."""
-    return {name: value for name, value in tags.items() if name != TAG} if TAG in tags else tags
+    return {name: value for name, value in tags.items() if name not in (TAG, PROGRAMS_TAG)} if TAG in tags else tags

@@ -56,6 +56,7 @@ from meshnode.cluster.membership.messages import (
 )
 from meshnode.cluster.membership.network import Network
 from meshnode.cluster.membership.peers_file import PeersFile, StoredPeer
+from meshnode.cluster.membership.program_lists import GetPrograms, ProgramLists
 from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
 from meshnode.cluster.membership.settings import LAN, Settings
@@ -107,11 +108,13 @@ class Membership:
         peers_file: Path | None = None,
         rng: random.Random | None = None,
     ) -> None:
+        self._programs = ProgramLists(request, changed)
+        signed = record if authority is None else authority.sign(Alive(record)).record
+        record = msgspec.structs.replace(record, **self._programs.offer(signed, record.programs))
         check_size(record)
         self.mesh_id = mesh_id
         self._settings = settings
         self._request = request
-        self._changed = changed
         self._forgotten = forgotten
         self._fail = fail
         self._envelope = envelope or PlainEnvelope()
@@ -184,6 +187,7 @@ class Membership:
         self._joined = True
         if self._peers_file:
             self._peers_file.claim(self.mesh_id)
+        await self._programs.wait()
         log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # includes this node
         return founded
 
@@ -232,6 +236,7 @@ class Membership:
         self._closed = True
         await self._driver.stop()
         await self.events.close()
+        await self._programs.close()
         if self._peers_file and self._joined and self.mesh_id:
             self._peers_file.save(self.mesh_id)
         for task in list(self._in_flight):
@@ -279,11 +284,12 @@ class Membership:
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Replace and gossip this node's tags. Raises TooLarge."""
         decoded = parse_release_info(self._swim.me.tags.get(TAG, ""))
-        self._describe(tags=decoded.add_to(tags))
+        record = msgspec.structs.replace(self._swim.me, tags=decoded.add_to(tags))
+        self._describe(**self._programs.offer(record, self._programs.own))
 
     def set_programs(self, programs: Iterable[str]) -> None:
         """Replace and gossip the programs this node offers. Raises TooLarge."""
-        self._describe(programs=tuple(sorted(programs)))
+        self._describe(**self._programs.offer(self._swim.me, programs))
 
     def set_app(self, version: str) -> None:
         """Gossip this node's app version."""
@@ -361,7 +367,11 @@ class Membership:
 
     def responders(self) -> dict[type[Request[Any]], Callable[[Any, Caller], Any]]:
         """Return the request handlers for the coordination channel."""
-        return {PushPull: self.answer_push_pull, ChannelPing: self.answer_channel_ping}
+        return {
+            PushPull: self.answer_push_pull,
+            ChannelPing: self.answer_channel_ping,
+            GetPrograms: lambda _, __: self._programs.own,
+        }
 
     def tick(self) -> list[Effect]:
         """Advance the core by the elapsed time. The driver calls this when a timer is due."""
@@ -442,7 +452,7 @@ class Membership:
                     self._peers_file.save_if_new(self.mesh_id, change)
             else:
                 self._channel_peers.unregister(member.node_id)
-        self._changed(change)
+        self._programs.publish(change, self._swim.record(member.node_id))
 
     def _start_request(self, peer: str, message: Exchange | Ping) -> None:
         if self.mesh_id is None or len(self._in_flight) >= _IN_FLIGHT_MAX or self._closed:

@@ -43,7 +43,7 @@ def test_a_digest_that_would_make_the_tag_too_long_is_left_out() -> None:
 
 
 def test_unknown_trailing_fields_are_ignored() -> None:
-    assert parse_release_info("9.9 12 app home more of 17 it") == ReleaseInfo("9.9", 12, "app", "home")
+    assert parse_release_info("9.9 12 app home more of ?! it") == ReleaseInfo("9.9", 12, "app", "home")
     assert parse_release_info("") == ReleaseInfo()
 
 
