@@ -282,7 +282,7 @@ class Inbox:
     def _on_cancel(self, peer: Peer, cancel: Cancel) -> None:
         joining = self._joining.pop((peer.id, cancel.id), None)
         if self._service.cancel(peer.id, cancel.id) or joining is not None:
-            self._drops.count("cancelled")
+            self._drops.cancelled += 1
 
     def _on_event(self, peer: Peer, event: Event) -> None:
         if event.sequence:

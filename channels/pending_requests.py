@@ -97,7 +97,7 @@ class PendingRequests:
         """Pass a received part to its stream."""
         stream = self.streams.get(part.id)
         if stream is None or stream.peer is not peer:
-            self._drops.count("late")
+            self._drops.cancelled += 1
         elif not stream.feed(part.index, part.body):
             self._drops.count("duplicate")
         elif stream.count is not None and stream.complete(stream.count):
@@ -107,7 +107,7 @@ class PendingRequests:
         """Record the end of a stream, which finishes once all parts have arrived."""
         stream = self.streams.get(end.id)
         if stream is None or stream.peer is not peer:
-            self._drops.count("late")
+            self._drops.cancelled += 1
             return
         stream.count, stream.fault = end.count, end.fault
         if stream.complete(end.count):

@@ -95,12 +95,13 @@ class Traffic:
 
 
 class Drops:
-    """Messages that were not delivered or not accepted, by reason."""
+    """Messages that were not delivered or not accepted, by reason. `cancelled`: those that their caller gave up."""
 
-    __slots__ = ("by_reason",)
+    __slots__ = ("by_reason", "cancelled")
 
     def __init__(self) -> None:
         self.by_reason: dict[str, int] = {}
+        self.cancelled = 0
 
     def count(self, reason: str, messages: int = 1) -> None:
         """Count dropped messages under `reason`."""

@@ -34,7 +34,7 @@ async def test_cancelling_a_call_cancels_the_work(mesh: Mesh) -> None:
     await asyncio.wait_for(started.wait(), 25)
     task.cancel()
     await asyncio.wait_for(cancelled.wait(), 25)
-    await until(lambda: b["inference"].statistics()["dropped"].get("cancelled") == 1)
+    await until(lambda: b["inference"].statistics()["cancelled"] == 1)
     assert a["inference"].statistics()["in_flight"] == 0
 
 
@@ -67,7 +67,7 @@ async def test_call_cancelled_during_reassembly_is_never_handled(memory: Mesh) -
     remaining = asyncio.ensure_future(a["inference"].request("b", "take", bytes(4 * MIB)))
     await until(lambda: len(held.work) == 2)
     cancelled.cancel()
-    await until(lambda: b["inference"].statistics()["dropped"].get("cancelled") == 1)
+    await until(lambda: b["inference"].statistics()["cancelled"] == 1)
     held.release()
     await remaining
     assert handled == [4 * MIB]
