@@ -16,6 +16,7 @@ from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.host.worker_log_config import inherited_log_setup
 
 _STDERR = 2
+_TIMEOUT_S = 2.0  # for a full pipe
 
 #: Fields of the current run that are added to each log record.
 log_context: ContextVar[Mapping[str, str]] = ContextVar("log_context", default=MappingProxyType({}))
@@ -29,8 +30,8 @@ class WorkerOutput:
 
     def set_up(self) -> None:
         """Redirect output and apply the node's log settings."""
-        sys.stdout = SafeTextStream(_STDERR)
-        sys.stderr = SafeTextStream(_STDERR)
+        sys.stdout = SafeTextStream(_STDERR, timeout_s=_TIMEOUT_S)
+        sys.stderr = SafeTextStream(_STDERR, timeout_s=_TIMEOUT_S)
         if self._log is not None:
             logging.basicConfig(level=self._log.level.upper(), handlers=[_LazyHandler(self._configure)])
 

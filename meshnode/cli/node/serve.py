@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 THREADS_S = 3.0
 #: The delay after startup before checking for a forgotten seed or a duplicate name.
 HINT_DELAY_S = 1.0
+#: How long a full log pipe may block the event loop.
+LOG_TIMEOUT_S = 0.1
 
 
 def serve(config: Config, log_format: LogFormat, registration: Path | None = None) -> None:
@@ -44,7 +46,9 @@ def serve(config: Config, log_format: LogFormat, registration: Path | None = Non
 
     registration: the file for its registry entry, instead of one in the runtime directory.
     """
-    sys.stdout, sys.stderr = SafeTextStream(1), SafeTextStream(2)  # handlers print here, too
+    sys.stdout, sys.stderr = (
+        SafeTextStream(one, timeout_s=LOG_TIMEOUT_S) for one in (1, 2)
+    )  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
     file_descriptors.raise_limit()
     run(_serve(config, registration))

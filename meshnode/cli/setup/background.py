@@ -8,6 +8,7 @@ import math
 import os
 import signal
 import sys
+import threading
 from typing import TYPE_CHECKING
 
 from meshnode.cli.common.output import print_status
@@ -46,6 +47,7 @@ def run_in_foreground(saved: SavedMesh, config: Config) -> None:
     try:
         process = {"pid": os.getpid(), "started": process_start(os.getpid()), "setup": _setup_digests(saved, config)}
         write_private(saved.directory / _PROCESS_FILE, process)
+        threading.Thread(target=node_log.keep_rotating, args=[saved.log_file], name="log", daemon=True).start()
         serve(config, "auto", registration=saved.directory / REGISTRATION_FILE)
     finally:
         lock.release()

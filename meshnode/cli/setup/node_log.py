@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,21 +15,37 @@ from meshnode.core.host.private_files import private_opener
 from meshnode.core.host.saved_mesh import SavedMesh, mesh_directory
 from meshnode.errors import ConfigError, MeshError
 
-#: A larger log is moved to `node.log.1` before the node starts.
+#: A larger log is moved to `node.log.1`.
 ROTATE_BYTES = 16 << 20
 _ERROR = "error: "
 _POLL_S = 0.2
+_ROTATE_INTERVAL_S = 5.0
 
 
 def prepare(path: Path) -> int:
     """Rotate a large log, create a missing one owner-only, and return its size. Raises ConfigError."""
     try:
-        if path.exists() and path.stat().st_size > ROTATE_BYTES:
-            path.replace(path.with_name(f"{path.name}.1"))
+        rotate(path)
         with open(path, "ab", opener=private_opener) as file:
             return file.tell()
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; make it writable") from None
+
+
+def rotate(path: Path) -> None:
+    """Move a large log's content to `NAME.1`. The file stays, because the node and its workers append to it."""
+    with contextlib.suppress(OSError):  # there is no log, or no room for a copy
+        if path.stat().st_size > ROTATE_BYTES:
+            with path.open("r+b") as log, open(f"{path}.1", "wb", opener=private_opener) as copy:
+                shutil.copyfileobj(log, copy)
+                log.truncate(0)
+
+
+def keep_rotating(path: Path) -> None:
+    """Rotate the log for as long as this process runs."""
+    while True:
+        time.sleep(_ROTATE_INTERVAL_S)
+        rotate(path)
 
 
 def fatal_error(path: Path, offset: int) -> str | None:
@@ -86,7 +103,8 @@ def _lines(path: Path, *, follow: bool) -> Iterator[str]:
                     continue
                 if not follow:
                     return
-                if path.exists() and not os.path.samestat(path.stat(), os.fstat(file.fileno())):
-                    break  # it was rotated
+                opened = os.fstat(file.fileno())
+                if path.exists() and (opened.st_size < file.tell() or not os.path.samestat(path.stat(), opened)):
+                    break  # it was rotated or replaced
                 file.seek(-len(line), os.SEEK_CUR)
                 time.sleep(_POLL_S)
