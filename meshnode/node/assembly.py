@@ -39,6 +39,8 @@ from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.select import RunScope
 from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.workers.deploy.initial_app import PendingApp
+from meshnode.workers.deploy.receiver import DEFAULT_APP
 from meshnode.workers.ecosystems.service import Ecosystems
 
 if TYPE_CHECKING:
@@ -88,7 +90,7 @@ class Assembly:
             environment = {**environment, **self.http.worker_gateway(core.http, self.stack).environment}
         ecosystems = Ecosystems(
             self.mesh,
-            self.app,
+            self.app or (None if config.accept_apps is None else PendingApp(DEFAULT_APP)),
             config,
             work,
             environment=environment,

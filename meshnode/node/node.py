@@ -50,7 +50,7 @@ from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
 from meshnode.storage.runs import runs_in_mesh
-from meshnode.workers.deploy.initial_app import load_accepted
+from meshnode.workers.deploy.initial_app import load_accepted, pushed_location
 from meshnode.workers.deploy.pinning import deployed_code
 
 if TYPE_CHECKING:
@@ -90,8 +90,8 @@ class Node(CoreNode):
         self._job_code: RunCode | None = None
 
     async def _assemble(self, core: CoreAssembly) -> None:
-        if self.app is None and self._location is not None:
-            await self._load_app(self._location)
+        if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
+            await self._load_app(location)
         self._parts = await Assembly(core, self.app, self._http, self, self._selection_scope).make()
         MeshRuns(self, "peer").serve()
         self.active_evaluations.publish(self.mesh.live)

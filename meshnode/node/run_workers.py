@@ -27,6 +27,7 @@ from meshnode.node.code_pools import CodePools, Workers
 from meshnode.programs.tasks.run_code import OWN_FILES, RunCode
 from meshnode.shipping.project_cache import ProjectCache
 from meshnode.workers.deploy.app_store import AppStore, files_of
+from meshnode.workers.deploy.receiver import DEFAULT_APP
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.process_host import Interpreter, ProcessHost
 
@@ -104,9 +105,10 @@ class RunWorkers:
 
     async def _start_earlier(self, folder: Path | None, stack: AsyncExitStack) -> Workers:
         assert self._store is not None
-        assert self._config.app is not None
         path = None if folder else [one for one in sys.path if one and not Path(one).is_relative_to(self._store.root)]
-        host = ProcessHost(self._config.app, self.environment, folder=folder, interpreter=Interpreter(path=path))
+        host = ProcessHost(
+            self._config.app or DEFAULT_APP, self.environment, folder=folder, interpreter=Interpreter(path=path)
+        )
         self._hosts.add(host)
         return await self._started(host, stack)
 

@@ -34,7 +34,7 @@ from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally, Use
 from meshnode.workers.deploy.build_check import check_builds
 from meshnode.workers.deploy.initial_app import PendingApp
-from meshnode.workers.deploy.receiver import AppReceiver, open_app_store
+from meshnode.workers.deploy.receiver import DEFAULT_APP, AppReceiver, open_app_store
 from meshnode.workers.deploy.reload import Reload, Reloaded
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.process_host import ProcessHost
@@ -65,13 +65,15 @@ class TaskService:
         self._offered: frozenset[str] = frozenset(app.offered) if app is not None else frozenset()
         self._environment: Mapping[str, str] = {}
         self._tools = ToolRouter(mesh, self.call_tool)
-        self._app_store = open_app_store(config)
+        self._app_store = open_app_store(config, DEFAULT_APP if app is None else app.location)
         self._folder = self._app_store.folder if self._app_store is not None else None
         self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
         self._host: ProcessHost | None = None  # the pool's, if it is one of them
         self._run_workers = RunWorkers(config, mesh, self._app_store, self._start_beside)
         self._models = Tally()  # of all pools
-        self._receiver = AppReceiver(mesh, self._app_store, self._load_from, self._folders, self._check_builds)
+        self._receiver = AppReceiver(
+            mesh, self._app_store, self._load_from, self._folders, self._check_builds, uses_default=config.app is None
+        )
         self._receiver.serve()
         self._mesh = mesh
         self._variables: State | None = None
@@ -156,10 +158,11 @@ class TaskService:
 
         The replaced workers finish their tasks, and go on serving the runs that started with their code.
         """
-        assert self._app is not None, "a node that accepts apps must have an app or a placeholder"
-        host, workers = ProcessHost(self._app.location or "", self._environment, folder=folder), None
+        app = self._app or PendingApp(DEFAULT_APP)
+        host, workers = ProcessHost(app.location or "", self._environment, folder=folder), None
         try:
-            workers = await self._start_workers(self._app, host)
+            if folder is not None or self._config.app is not None:
+                workers = await self._start_workers(app, host)
         except AppError as error:
             if folder is not None:
                 raise
@@ -171,6 +174,7 @@ class TaskService:
         if workers is None:
             self._unload()
         else:
+            self._app, self._offers = app, True
             self._hosts.add(host)
             self._host, self._pool, self._pushing = host, workers.pool, workers.pushing
         self.advertise()
@@ -179,14 +183,14 @@ class TaskService:
         return Reloaded("", []) if workers is None else Reloaded(workers.pool.version, sorted(workers.pool.programs()))
 
     async def _check_builds(self, folder: Path) -> None:
-        assert self._app is not None, "a node that accepts apps must have an app or a placeholder"
-        host = ProcessHost(self._app.location or "", self._environment, folder=folder)
-        await check_builds(self._mesh, self._app, host)
+        app = self._app or PendingApp(DEFAULT_APP)
+        host = ProcessHost(app.location or "", self._environment, folder=folder)
+        await check_builds(self._mesh, app, host)
 
     def _unload(self) -> None:
         """Stop offering programs."""
         self._host = self._pool = self._pushing = self._starting = None
-        self._app = PendingApp(self._config.app or "")
+        self._app = None if self._config.app is None else PendingApp(self._config.app)
         self._offered, self._version = frozenset(), ""
         if self._offer is not None and self._on_version is not None:
             self._offer(())

@@ -35,7 +35,7 @@ _tag = click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only ho
 def app() -> None:
     """Deploy an app's folder to other hosts.
 
-    Hosts opt in with `meshnode up --accept-apps --app app:app`.
+    Hosts opt in with `meshnode up --accept-apps`. They load app:app, unless their --app names another.
     """
 
 
@@ -109,7 +109,7 @@ def list_hosts(node: MeshConnection, as_json: bool) -> None:
         rows = ((one["host"], one["version"] or "-", one["sender"] or "-", _when(one["at"])) for one in found)
         print_table(("host", "version", "sent by", "at"), rows)
     else:
-        print_status(f"no host accepts apps; {start_with('--accept-apps DIR --app app:app', 'hosts')}")
+        print_status(f"no host accepts apps; {start_with('--accept-apps DIR', 'hosts')}")
 
 
 def describe_shipment(files: Sequence[File], excluded: list[str]) -> str:

@@ -8,7 +8,7 @@ import structlog
 
 from meshnode.errors import AppError
 from meshnode.programs.app import App, load_app_aside
-from meshnode.workers.deploy.receiver import open_app_store
+from meshnode.workers.deploy.receiver import DEFAULT_APP, open_app_store
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -24,12 +24,18 @@ class PendingApp(App):
         self._loaded_from = location
 
 
+def pushed_location(config: Config) -> str | None:
+    """Return what a node without an app of its own loads: the default, once an app has been pushed to it."""
+    store = open_app_store(config)
+    return None if store is None or store.folder is None else DEFAULT_APP
+
+
 async def load_accepted(config: Config, location: str) -> App:
     """Load the last pushed app if the node accepts pushes, otherwise the local app.
 
     Raises ConfigError or AppError. A node that accepts pushes gets a placeholder instead of AppError.
     """
-    store = open_app_store(config)
+    store = open_app_store(config, location)
     if store is None:
         return await load_app_aside(location)
     try:

@@ -30,14 +30,21 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.deploy")
 
+#: What a host without the setting `app` loads from a pushed folder.
+DEFAULT_APP = "app:app"
+
 
 class DeployStatus(msgspec.Struct, array_like=True, frozen=True):
-    """A host's deployment status. digests: its unmodified files by path. previous: the rollback target."""
+    """A host's deployment status. digests: its unmodified files by path. previous: the rollback target.
+
+    uses_default: it has no app of its own, and loads `DEFAULT_APP`.
+    """
 
     accepts: bool
     digests: dict[str, bytes] = {}
     current: Deployment | None = None
     previous: Deployment | None = None
+    uses_default: bool = False
 
 
 class GetDeployStatus(Request[DeployStatus], array_like=True, frozen=True):
@@ -79,11 +86,11 @@ class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
 
 def not_accepting() -> InvalidInput:
     """Return the error for a push to a host that accepts none."""
-    return InvalidInput(f"this host accepts no apps; {start_with('--accept-apps DIR --app app:app')} to allow it")
+    return InvalidInput(f"this host accepts no apps; {start_with('--accept-apps DIR')} to allow it")
 
 
-def open_app_store(config: Config) -> AppStore | None:
-    """Open the app store, or return None if pushes are disabled. Raises ConfigError."""
+def open_app_store(config: Config, location: str | None = DEFAULT_APP) -> AppStore | None:
+    """Open the app store, or return None if pushes are disabled. location: of the node's app. Raises ConfigError."""
     if config.accept_apps is None:
         return None
     if config.key_file is None or config.insecure:
@@ -95,7 +102,7 @@ def open_app_store(config: Config) -> AppStore | None:
     if config.role != "node" or config.workers < 1:
         raise ConfigError("accept_apps: this node runs no programs; it needs the role node, and workers")
     store = AppStore(config.accept_apps)  # also checks the directory for a host that takes only jobs and shipped runs
-    return None if config.app is None else store
+    return None if config.app is None and location != DEFAULT_APP else store
 
 
 class AppReceiver:
@@ -112,7 +119,10 @@ class AppReceiver:
         load: Callable[[Path | None], Awaitable[Reloaded]],
         in_use: Callable[[], Collection[Path]],
         check: Callable[[Path], Awaitable[None]],
+        *,
+        uses_default: bool = False,
     ) -> None:
+        self._uses_default = uses_default
         self._mesh = mesh
         self._store = store
         self._load = load
@@ -123,7 +133,12 @@ class AppReceiver:
     def serve(self) -> None:
         """Register the handlers. Raises ConfigError if another node uses the same directory."""
         if self._store is not None:
-            self._store.lock()
+            try:
+                self._store.lock()
+            except ConfigError:
+                if not self._uses_default or self._store.folder is not None:
+                    raise
+                self._store = None  # hosts that run only jobs may share a directory
         self._mesh.serve(GetDeployStatus, self._status)
         self._mesh.serve(DeployApp, self._deploy)
         self._mesh.serve(RollBackApp, self._roll_back)
@@ -133,7 +148,8 @@ class AppReceiver:
             return DeployStatus(False)
         files = await asyncio.to_thread(self._store.files) if message.files else []
         state = self._store.state
-        return DeployStatus(True, {one.path: one.digest for one in files}, state.current, state.previous)
+        digests = {one.path: one.digest for one in files}
+        return DeployStatus(True, digests, state.current, state.previous, self._uses_default)
 
     async def _deploy(self, message: DeployApp, caller: Caller) -> DeployResult:
         store = self._accepting()

@@ -14,6 +14,7 @@ from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.shipping.bundle import File, check
 from meshnode.workers.deploy.receiver import (
+    DEFAULT_APP,
     DeployApp,
     DeployResult,
     DeployStatus,
@@ -49,13 +50,18 @@ async def push(
         async with semaphore:
             return await mesh.request(member.node_id, DeployApp(lacking, skip_build), timeout_s=TIMEOUT_S)
 
-    return await _each(mesh, to, tags, send)
+    has_default = any(one.path in ("app.py", "app/__init__.py") for one in files)
+    return await _each(mesh, to, tags, send, lambda _: has_default)
 
 
 async def roll_back(mesh: Mesh, to: Sequence[str], tags: Mapping[str, str]) -> list[HostResult]:
     """Roll hosts back to their previous app. Arguments and results are as for `push`."""
     return await _each(
-        mesh, to, tags, lambda member, _: mesh.request(member.node_id, RollBackApp(), timeout_s=TIMEOUT_S)
+        mesh,
+        to,
+        tags,
+        lambda member, _: mesh.request(member.node_id, RollBackApp(), timeout_s=TIMEOUT_S),
+        lambda status: bool(status.current or status.previous),
     )
 
 
@@ -80,7 +86,9 @@ async def _each(
     to: Sequence[str],
     tags: Mapping[str, str],
     request: Callable[[Member, DeployStatus], Awaitable[DeployResult]],
+    concerns: Callable[[DeployStatus], bool],
 ) -> list[HostResult]:
+    """Send a request to the chosen hosts. One without an app of its own gets it only if named, or if `concerns`."""
     living = [one for one in mesh.members() if one.state == "alive"]
     for name in to:
         if not any(name in (one.name, one.node_id) for one in living):
@@ -88,9 +96,14 @@ async def _each(
     chosen = [one for one in living if not to or one.name in to or one.node_id in to]
     hosts = await _fetch_statuses(mesh, [one for one in chosen if tags.items() <= one.tags.items()], files=True)
     if not to:
-        hosts = [(member, status) for member, status in hosts if isinstance(status, DeployStatus) and status.accepts]
+        hosts = [
+            (member, status)
+            for member, status in hosts
+            if isinstance(status, DeployStatus) and status.accepts and (not status.uses_default or concerns(status))
+        ]
     if not hosts:
-        raise InvalidInput(f"no matching host accepts apps; {start_with('--accept-apps DIR --app app:app', 'hosts')}")
+        advice = f"{start_with('--accept-apps DIR', 'hosts')}, and with --app unless the app is {DEFAULT_APP}"
+        raise InvalidInput(f"no matching host accepts apps; {advice}")
 
     async def result_of(member: Member, status: DeployStatus | MeshError) -> HostResult:
         try:

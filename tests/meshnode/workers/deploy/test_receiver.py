@@ -77,7 +77,7 @@ def test_invalid_accept_apps_config_is_rejected(tmp_path, settings, why):
 
 
 def test_host_without_an_app_takes_no_pushes(tmp_path):
-    assert open_app_store(Config(accept_apps=tmp_path / "apps", key_file=tmp_path / "mesh.key")) is None
+    assert open_app_store(Config(accept_apps=tmp_path / "apps", key_file=tmp_path / "mesh.key"), "own:app") is None
     assert (tmp_path / "apps").is_dir()
 
 
