@@ -9,7 +9,7 @@ ARG BASE_IMAGE=python:3.12-slim
 
 FROM ${BASE_IMAGE} AS build
 # The examples extra is always installed, because compose.yaml runs examples.app by default.
-ARG EXTRAS=""
+ARG EXTRAS=dspy
 ARG PIP_INDEX_URL
 WORKDIR /build
 COPY docker/certificates/ certificates/

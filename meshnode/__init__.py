@@ -7,6 +7,7 @@ type serializable; `variables_at` opens shared variables without a node; every e
 Each package imports only from those listed below it:
 
     cli                                    the command line
+    testing                                clusters for users' tests
     node                                   node lifecycle, assembly and controllers
     server                                 HTTP API, dashboard and model gateway
     integrations                           DSPy, Redis and OpenTelemetry
@@ -107,7 +108,7 @@ _DEFINED_IN = {
 }
 
 # Public modules available as attributes: `meshnode.runs.load("last")`.
-_MODULES = ("account", "pipelines", "plugins", "recovery", "runs", "usage")
+_MODULES = ("account", "pipelines", "plugins", "recovery", "runs", "testing", "usage")
 
 __all__ = [
     "App",

@@ -30,11 +30,12 @@ LAYERS = (
     ("integrations", "dspy"),
     ("server",),
     ("node",),
+    ("testing",),
     ("cli", "__main__"),
 )
 RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 # Optional dependencies and the modules built on them, which any function may import.
-OPTIONAL = ("dspy", "numpy", "pyarrow", "uvloop", "meshnode.integrations")
+OPTIONAL = ("dspy", "numpy", "pyarrow", "uvloop", "meshnode.integrations", "meshnode.testing.container_hosts")
 # All other function-level imports outside the CLI, by importing module.
 DEFERRED = {
     # CLI start-up: small commands load these modules.

@@ -1,4 +1,4 @@
-"""Fixtures for one shared image and mesh, which are always cleaned up.
+"""Fixtures for one shared image, which is always cleaned up.
 
 The tests need a Docker engine: CI provides one (.ci/docker); elsewhere they are skipped without it. Testcontainers'
 reaper image is not available everywhere, so these fixtures remove everything with the session's label.
@@ -20,12 +20,10 @@ from testcontainers.core.config import testcontainers_config
 from testcontainers.core.docker_client import DockerClient
 from testcontainers.core.image import DockerImage
 from testcontainers.core.labels import LABEL_SESSION_ID, SESSION_ID
-from testcontainers.core.network import Network
 
-from tests.docker.containers import CLIENT, Mesh, new_key
+from tests.docker.containers import CLIENT
 
 ROOT = Path(__file__).parents[2]
-NAMES = ("founder", "node-2", "node-3", "node-4", "node-5")
 testcontainers_config.ryuk_disabled = True
 
 
@@ -60,15 +58,23 @@ def remove_all(client: DockerClient) -> None:
 
 
 @pytest.fixture(scope="session")
-def image(engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The image of this checkout, built once."""
+def context(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the checkout."""
     context = tmp_path_factory.mktemp("context")
     for name in ("pyproject.toml", "README.md", "LICENSE", ".dockerignore"):
         shutil.copy(ROOT / name, context)
-    for name in ("channels", "consensus", "meshnode", "docker"):
-        shutil.copytree(ROOT / name, context / name, ignore=shutil.ignore_patterns("__pycache__", "mesh.key"))
+    for name in ("channels", "consensus", "meshnode", "docker", "examples"):
+        shutil.copytree(
+            ROOT / name, context / name, ignore=shutil.ignore_patterns("__pycache__", "mesh.key", "node.token")
+        )
     if authorities := os.environ.get("MESHNODE_TEST_CA"):
         shutil.copy(authorities, context / "docker" / "certificates" / "test.crt")
+    return context
+
+
+@pytest.fixture(scope="session")
+def image(engine: DockerClient, context: Path) -> Iterator[str]:
+    """The image of this checkout, built once."""
     base = os.environ.get("MESHNODE_TEST_BASE_IMAGE")
     # Without registry access, the package index may only be reachable from the host network.
     build_options: dict[str, Any] = {"buildargs": {"BASE_IMAGE": base}, "network_mode": "host"} if base else {}
@@ -85,29 +91,3 @@ def image(engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Ite
     finally:
         remove_all(engine)  # an image goes only after its containers
         building.remove()
-
-
-@pytest.fixture(scope="session")
-def network(engine: DockerClient) -> Iterator[Network]:
-    network = Network(docker_client_kw=CLIENT).create()
-    yield network
-    remove_all(engine)
-
-
-@pytest.fixture(scope="session")
-def running(image: str, network: Network, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
-    mesh = Mesh(image, network, new_key(tmp_path_factory.mktemp("key")))
-    try:
-        mesh.add("founder", key=mesh.key)
-        for name in NAMES[1:]:
-            mesh.add(name, key=mesh.key, seeds=["founder"])
-        yield mesh
-    finally:
-        mesh.close()
-
-
-@pytest.fixture
-def mesh(running: Mesh) -> Mesh:
-    """Five containers, converged before each test."""
-    running.wait_converged()
-    return running

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,20 +11,29 @@ import pytest
 from testcontainers.core.docker_client import DockerClient
 from testcontainers.core.labels import LABEL_SESSION_ID, SESSION_ID
 
-from tests.docker.conftest import NAMES
-from tests.docker.containers import Mesh, Node, new_key, put
+from meshnode.testing import Cluster
+from tests.docker.containers import APP, Node, new_key, nodes_of
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1200)]  # the first to run builds the image
 
 
-def other_than(mesh: Mesh, *nodes: Node) -> Node:
-    return next(node for node in mesh.nodes if node not in nodes)
+@pytest.fixture(scope="module")
+def cluster(image: str) -> Iterator[Cluster]:
+    with Cluster(5, app="app:app", folder=APP.parent, docker=True, image=image) as started:
+        yield started
 
 
-def leader_of(mesh: Mesh, by: Node) -> Node:
-    found: Node = wait_until(lambda: mesh.leader(by=by), "a leader")
-    return found
+@pytest.fixture
+def nodes(cluster: Cluster, engine: DockerClient) -> list[Node]:
+    """Five containers, converged before each test."""
+    cluster.heal()
+    return nodes_of(cluster, engine)
+
+
+def leader_first(cluster: Cluster, nodes: list[Node]) -> list[Node]:
+    leader = cluster.leader()
+    return sorted(nodes, key=lambda node: node.name != leader)
 
 
 def value(node: Node, name: str) -> Any:
@@ -69,92 +79,83 @@ def run(engine: DockerClient, image: str, command: list[str], **settings: Any) -
         container.remove(force=True, v=True)
 
 
-def test_joiners_meet_the_founder_and_each_other_by_its_name(mesh: Mesh) -> None:
-    assert set(mesh.nodes[-1].states()) == set(NAMES)
-    output = mesh.nodes[-1].until_done("call", "echo", '{"to": "founder"}', "--to", "founder")
+def test_joiners_meet_the_founder_and_each_other_by_its_name(cluster: Cluster, nodes: list[Node]) -> None:
+    assert set(nodes[-1].states()) >= set(cluster.names)
+    output = nodes[-1].until_done("call", "echo", '{"to": "founder"}', "--to", "node-1")
     assert json.loads(output) == {"to": "founder"}
 
 
-def test_a_container_becomes_healthy(mesh: Mesh) -> None:
+def test_a_container_becomes_healthy(cluster: Cluster, nodes: list[Node]) -> None:
     def health() -> str:
-        container = mesh.nodes[0].container
+        container = nodes[0].container
         container.reload()
         return str(container.attrs["State"]["Health"]["Status"])
 
     wait_until(lambda: health() == "healthy", "the founder's health")
 
 
-def test_a_variable_set_on_one_is_read_on_all(mesh: Mesh) -> None:
-    register(mesh.nodes[1], "shared")
-    write(mesh.nodes[2], "shared", 7)
-    assert [value(node, "shared") for node in mesh.nodes] == [7] * 5
+def test_a_variable_set_on_one_is_read_on_all(cluster: Cluster, nodes: list[Node]) -> None:
+    register(nodes[1], "shared")
+    write(nodes[2], "shared", 7)
+    assert [value(node, "shared") for node in nodes] == [7] * 5
 
 
-def test_an_evaluation_runs_over_the_containers(mesh: Mesh) -> None:
+def test_an_evaluation_runs_over_the_containers(cluster: Cluster, nodes: list[Node]) -> None:
     examples = [{"text": f"text {number}", "answer": f"text {number}"[::-1]} for number in range(60)]
-    lines = "".join(f"{json.dumps(example)}\n" for example in examples)
-    put(mesh.nodes[0], "/tmp/data.jsonl", lines.encode())
-    output = mesh.nodes[0].until_done(
-        "eval", "reverse", "/tmp/data.jsonl", "--metric", "mirrored", "--distributed", "true", "--json"
-    )
-    result = json.loads(output)
-    assert (result["score"], result["examples"], result["failed"]) == (100.0, 60, 0)
-    assert sum(result["nodes"].values()) == 60
-    assert len(result["nodes"]) > 1
+    with cluster.connect() as mesh:
+        result = mesh.evaluate("reverse", examples, metric="mirrored")
+    assert (result.score, result.examples, result.failed) == (100.0, 60, 0)
+    assert sum(result.nodes.values()) == 60
+    assert len(result.nodes) > 1
 
 
-def test_writes_continue_when_the_leader_is_killed(mesh: Mesh) -> None:
-    register(mesh.nodes[0], "survivor")
-    leader = leader_of(mesh, mesh.nodes[0])
-    witness = other_than(mesh, leader)
-    write(witness, "survivor", 1)
-    leader.kill()
-    try:
-        write(witness, "survivor", 2)
-        assert value(witness, "survivor") == 2
-        assert leader_of(mesh, witness) is not leader
-    finally:
-        leader.start()
-    mesh.wait_converged()
+def test_ports_are_published_only_on_loopback(nodes: list[Node]) -> None:
+    assert {one["HostIp"] for bound in nodes[0].container.ports.values() for one in bound or ()} == {"127.0.0.1"}
+
+
+def test_writes_continue_when_the_leader_is_killed(cluster: Cluster, nodes: list[Node]) -> None:
+    leader, witness, *_ = leader_first(cluster, nodes)
+    with cluster.connect() as mesh:
+        mesh.variables.register("survivor", int, 1)
+        cluster.kill(leader.name)
+        try:
+            mesh.variables.set("survivor", 2, timeout_s=60)
+            assert value(witness, "survivor") == 2
+            assert cluster.leader() != leader.name
+        finally:
+            cluster.restart(leader.name)
     assert value(leader, "survivor") == 2
 
 
-def test_a_container_cut_off_is_dead_to_the_others_until_its_network_is_back(mesh: Mesh) -> None:
-    register(mesh.nodes[0], "meanwhile")
-    leader = leader_of(mesh, mesh.nodes[0])
-    cut = other_than(mesh, leader, mesh.nodes[0])
-    others = [node for node in mesh.nodes if node is not cut]
-    docker_network = mesh.network._unwrap_network  # it can connect, but has no way to disconnect
-    docker_network.disconnect(cut.container.id)
-    try:
-        wait_until(lambda: all(node.states().get(cut.name) == "dead" for node in others), "all to give it up")
-        wait_until(lambda: set(cut.states().values()) == {"alive", "dead"}, "it to give the others up")
-        write(leader, "meanwhile", 1)
-    finally:
-        docker_network.connect(cut.container.id, aliases=[cut.name])
-    mesh.wait_converged()
+def test_a_leader_that_is_cut_off_accepts_no_write_and_catches_up_later(cluster: Cluster, nodes: list[Node]) -> None:
+    cut, *others = leader_first(cluster, nodes)
+    register(cut, "meanwhile")
+    cluster.partition(cut.name)
+    wait_until(lambda: all(node.states().get(cut.name) == "dead" for node in others), "all to give it up")
+    wait_until(lambda: all(cut.states().get(node.name) == "dead" for node in others), "it to give the others up")
+    assert cluster.leader() != cut.name
+    assert cluster.run(cut.name, "vars", "set", "meanwhile", "2").returncode == 1
+    write(others[0], "meanwhile", 1)
+    cluster.heal()
     assert value(cut, "meanwhile") == 1
 
 
 def test_a_container_that_comes_back_with_another_address_is_found_there(
-    engine: DockerClient, image: str, mesh: Mesh
+    engine: DockerClient, image: str, cluster: Cluster, nodes: list[Node]
 ) -> None:
-    register(mesh.nodes[0], "moved")
-    leader = leader_of(mesh, mesh.nodes[0])
-    moving = other_than(mesh, leader, mesh.nodes[0])
+    register(nodes[0], "moved")
+    leader, *_, moving = leader_first(cluster, nodes)
     before = moving.address
-    docker_network = mesh.network._unwrap_network
-    docker_network.disconnect(moving.container.id)
+    docker_network = cluster._hosts.network._unwrap_network
+    cluster.partition(moving.name)
     squatter = engine.client.containers.create(
         image, ["-c", "sleep 600"], entrypoint="sh", labels={LABEL_SESSION_ID: SESSION_ID}
     )
     try:
         docker_network.connect(squatter.id)
         squatter.start()  # takes the first free address: the one that was given up
-        docker_network.connect(moving.container.id, aliases=[moving.name])
+        cluster.heal()
         assert moving.address not in (None, before)
-        wait_until(lambda: moving.states() == dict.fromkeys(NAMES, "alive"), "it to find the others")
-        mesh.wait_converged()
         wait_until(
             lambda: f"{moving.address}:7700" in {member["address"] for member in leader.read("/members") or ()},
             "the leader to know its new address",
@@ -165,35 +166,34 @@ def test_a_container_that_comes_back_with_another_address_is_found_there(
         squatter.remove(force=True, v=True)
 
 
-def test_a_rolling_restart_of_all_loses_nothing(mesh: Mesh) -> None:
-    names = {node.name: f"kept-{node.name}" for node in mesh.nodes}
+def test_a_rolling_restart_of_all_loses_nothing(cluster: Cluster, nodes: list[Node]) -> None:
+    names = {node.name: f"kept-{node.name}" for node in nodes}
     for name in names.values():
-        register(mesh.nodes[0], name)
-    for number, node in enumerate(mesh.nodes, 1):
-        write(other_than(mesh, node), names[node.name], number)
-        assert node.stop() == 0, node.logs()
-        node.start()
-        mesh.wait_converged()
-    for node in mesh.nodes:
+        register(nodes[0], name)
+    for number, node in enumerate(nodes, 1):
+        write(nodes[number % 5], names[node.name], number)
+        assert node.stop() == 0, cluster.logs(node.name)
+        cluster.restart(node.name)
+        cluster.heal()
+    for node in nodes:
         assert {name: value(node, name) for name in names.values()} == {
             name: number for number, name in enumerate(names.values(), 1)
         }
 
 
 @pytest.mark.parametrize("which", ["none", "another"])
-def test_a_container_without_the_key_gets_nothing(mesh: Mesh, which: str, tmp_path: Path) -> None:
+def test_a_container_without_the_key_gets_nothing(
+    engine: DockerClient, image: str, cluster: Cluster, nodes: list[Node], which: str, tmp_path: Path
+) -> None:
     settings = {"MESHNODE_JOIN_TIMEOUT_S": "6", **({"MESHNODE_INSECURE": "2"} if which == "none" else {})}
-    stranger = mesh.add(
-        "stranger", key=new_key(tmp_path) if which == "another" else None, seeds=["founder", "node-2"], **settings
-    )
-    try:
-        ended = stranger.container.wait(timeout=90)
-        output = stranger.logs()
-        mesh_id = wait_until(lambda: mesh.nodes[0].read("/status"), "the founder's status")["mesh_id"]
-    finally:
-        mesh.drop(stranger)
-    assert ended["StatusCode"] == 1
+    key = new_key(tmp_path).decode() if which == "another" else ""
+    script = 'umask 077; echo "$KEY" >/tmp/key; exec meshnode start --name stranger ${KEY:+--mesh-key /tmp/key}'
+    settings |= {"KEY": key, "MESHNODE_SEEDS": "node-1:7700,node-2:7700"}
+    network = cluster._hosts.network.name
+    code, output = run(engine, image, ["-c", script], entrypoint="sh", environment=settings, network=network)
+    mesh_id = cluster.get("node-1", "/status")["mesh_id"]
+    assert code == 1
     hints = ("uses a mesh key; start this one with --mesh-key", "is a node with the same mesh key running there")
     assert hints[which == "another"] in output or "no answer" in output, output
     assert mesh_id not in output
-    assert all("stranger" not in node.states() for node in mesh.nodes)
+    assert all("stranger" not in node.states() for node in nodes)

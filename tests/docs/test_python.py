@@ -65,7 +65,10 @@ def is_message(page: Path, piece: Piece) -> bool:
 def test_names_within_text_exist_and_the_reference_has_all() -> None:
     """The docs name instances `node`, `mesh` and `app`, as in `node.session()`."""
     classes = {"node": meshnode.Node, "mesh": meshnode.BlockingMesh, "app": meshnode.App}
-    known = {name: {*dir(made), *re.findall(r"self\.(\w+)", inspect.getsource(made))} for name, made in classes.items()}
+    known = {
+        name: {*dir(made), *re.findall(r"self\.(\w+)", "".join(map(inspect.getsource, made.__mro__[:-1])))}
+        for name, made in classes.items()
+    }
     named = {
         (page.name, name, attribute)
         for page in PAGES
@@ -78,7 +81,7 @@ def test_names_within_text_exist_and_the_reference_has_all() -> None:
     assert [each for each in sorted(named) if each[2] not in known[each[1]]] == []
     (reference,) = (page for page in PAGES if page.name == "python.md")
     words = {word for piece in code(reference) for word in re.findall(r"\w+", piece.text)}
-    public = {one for made in (meshnode.Node, meshnode.BlockingMesh) for one in vars(made) if not one.startswith("_")}
+    public = {one for made in (meshnode.Node, meshnode.BlockingMesh) for one in dir(made) if not one.startswith("_")}
     errors = {each.__name__ for each in vars(meshnode.errors).values() if isinstance(each, type)}
     assert (public | set(meshnode.__all__)) - words - errors == set()
 

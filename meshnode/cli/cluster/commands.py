@@ -62,8 +62,8 @@ def up(
 
     Running nodes are left alone.
     """
-    from meshnode.cli.cluster import containers as cluster_containers
     from meshnode.cli.cluster import processes as cluster_processes
+    from meshnode.testing import containers as cluster_containers
 
     if in_docker and data_dir is not None:
         raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume until `down`")
@@ -93,8 +93,8 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
 
     A node that does not stop by itself is killed after a while.
     """
-    from meshnode.cli.cluster import containers as cluster_containers
     from meshnode.cli.cluster import processes as cluster_processes
+    from meshnode.testing import containers as cluster_containers
 
     if in_docker:
         stopped, forced = cluster_containers.down(cluster_containers.DockerProject(project))
@@ -159,8 +159,8 @@ def logs(name: str | None, follow: bool, tail: int, in_docker: bool, project: st
 
 
 def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
-    from meshnode.cli.cluster import containers as cluster_containers
     from meshnode.cli.cluster import processes as cluster_processes
+    from meshnode.testing import containers as cluster_containers
 
     return (
         cluster_containers.status(cluster_containers.DockerProject(project))

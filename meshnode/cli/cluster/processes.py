@@ -8,18 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
 import shutil
 import signal
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from meshnode.cli.node.detached_process import spawn, wait_until
+from meshnode.core.host.detached_process import wait_until
 from meshnode.errors import MeshError
+from meshnode.testing.processes import is_alive, send_signal, spawn_node, wait_ready
 
-READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
 
 
@@ -36,7 +34,7 @@ def up(
         data_dir = _scratch_dir()
     arguments = [*(["--app", app] if app else []), *(["--workers", str(workers)] if workers is not None else [])]
     with _state() as nodes:
-        alive = {node["name"]: node for node in nodes if _is_running(node)}
+        alive = {node["name"]: node for node in nodes if is_alive(node)}
         nodes[:] = list(alive.values())
         seed = next((node["ready"]["gossip"] for node in nodes if node.get("ready")), None)
         missing = [name for number in range(1, count + 1) if (name := f"node-{number}") not in alive]
@@ -49,23 +47,23 @@ def up(
             _write(nodes)
             if seed is None:
                 # The other nodes need its address as their seed.
-                _wait_ready(started[-1])
+                wait_ready(started[-1])
                 seed = started[-1]["ready"]["gossip"]
         for node in started:
-            _wait_ready(node)
+            wait_ready(node)
         return [_node_summary(node) for node in nodes], len(started)
 
 
 def down() -> tuple[list[str], list[str]]:
     """Stop the cluster, killing nodes after a timeout. Returns the names of all stopped and of killed nodes."""
     with _state() as nodes:
-        running = [node for node in nodes if _is_running(node)]
+        running = [node for node in nodes if is_alive(node)]
         for node in running:
-            _signal(node, signal.SIGTERM)
-        wait_until(lambda: not any(map(_is_running, running)), STOP_TIMEOUT_S)
-        forced = [node["name"] for node in running if _is_running(node)]
+            send_signal(node, signal.SIGTERM)
+        wait_until(lambda: not any(map(is_alive, running)), STOP_TIMEOUT_S)
+        forced = [node["name"] for node in running if is_alive(node)]
         for node in running:
-            _signal(node, signal.SIGKILL)
+            send_signal(node, signal.SIGKILL)
         for node in nodes:
             Path(node["ready_file"]).unlink(missing_ok=True)
         nodes.clear()
@@ -106,53 +104,22 @@ def _write(nodes: list[dict[str, Any]]) -> None:
 
 
 def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | None) -> dict[str, Any]:
-    from meshnode.core.host.node_registry import cache_dir, process_start, runtime_dir
+    from meshnode.core.host.node_registry import cache_dir, runtime_dir
 
-    ready_file = runtime_dir() / f"{name}.ready"
-    ready_file.unlink(missing_ok=True)
     log = cache_dir() / "cluster" / f"{name}.log"
     log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    command = [
-        sys.executable,
-        "-m",
-        "meshnode",
-        "start",
-        "--name",
-        name,
-        "--ready-file",
-        str(ready_file),
-    ]
-    command += arguments + (["--seed", seed] if seed else [])
+    arguments = arguments + (["--seed", seed] if seed else [])
     if data_dir:
         with contextlib.suppress(OSError):  # the node reports an unusable directory
             data_dir.mkdir(mode=0o700, parents=True)
-        command += ["--data-dir", str(data_dir / name)]
-    process = spawn(command, log)
-    return {
-        "name": name,
-        "pid": process.pid,
-        "started": process_start(process.pid),
-        "ready_file": str(ready_file),
-        "log": str(log),
-        "ready": None,
-    }
-
-
-def _wait_ready(node: dict[str, Any]) -> None:
-    from meshnode.core.host.node_registry import read_private
-
-    def ready_or_gone() -> bool:
-        node["ready"] = read_private(Path(node["ready_file"]))
-        return node["ready"] is not None or not _is_running(node)
-
-    if not wait_until(ready_or_gone, READY_TIMEOUT_S) or node["ready"] is None:
-        raise MeshError(f"{node['name']} did not start: {_last_line(Path(node['log']))} (log: {node['log']})")
+        arguments += ["--data-dir", str(data_dir / name)]
+    return spawn_node(name, arguments, log, runtime_dir() / f"{name}.ready")
 
 
 def _node_summary(node: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": node["name"],
-        "state": "running" if _is_running(node) else "dead",
+        "state": "running" if is_alive(node) else "dead",
         "pid": node["pid"],
         "gossip": (node["ready"] or {}).get("gossip"),
         "http": (node["ready"] or {}).get("http"),
@@ -169,24 +136,3 @@ def _check_free(name: str) -> None:
                 f"the name {name} is in use: a node started by hand (pid {other.pid}) has it; stop that one, "
                 "or start it again with another --name"
             )
-
-
-def _is_running(node: dict[str, Any]) -> bool:
-    from meshnode.core.host.node_registry import is_running
-
-    with contextlib.suppress(ChildProcessError):
-        # If this command started the node, reap it so that it does not remain a zombie.
-        os.waitpid(node["pid"], os.WNOHANG)
-    return is_running(node["pid"], node["started"])
-
-
-def _signal(node: dict[str, Any], number: signal.Signals) -> None:
-    if _is_running(node):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(node["pid"], number)
-
-
-def _last_line(log: Path) -> str:
-    lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
-    errors = [line for line in lines if line.startswith("error: ")]
-    return (errors or lines or ["it produced no output"])[-1].removeprefix("error: ")

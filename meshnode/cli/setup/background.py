@@ -12,9 +12,9 @@ import threading
 from typing import TYPE_CHECKING
 
 from meshnode.cli.common.output import print_status
-from meshnode.cli.node.detached_process import spawn, wait_until
 from meshnode.cli.setup import node_log
 from meshnode.core.host.build import installed_build
+from meshnode.core.host.detached_process import spawn, wait_until
 from meshnode.core.host.node_registry import LocalNode, is_running, process_start, read_private, running, write_private
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, REGISTRATION_FILE, SavedMesh, load_saved_mesh
 from meshnode.core.text.text_files import read_leniently

@@ -30,7 +30,7 @@ def test_exposures(settings: dict, subjects: list[str]) -> None:
 
 
 def test_every_recipe_that_leaves_loopback_authenticates_reads() -> None:
-    patterns = ("README.md", "docs/*.md", "docker/*.md", "docker/*ml", "docker/Dockerfile", "meshnode/cli/cluster/*.py")
+    patterns = ("README.md", "docs/*.md", "docker/*.md", "docker/*ml", "docker/Dockerfile", "meshnode/testing/*.py")
     paragraphs = [part for one in patterns for file in ROOT.glob(one) for part in file.read_text().split("\n\n")]
     recipes = [part for part in paragraphs if re.search(r"(?i)http.bind.{1,10}0\.0\.0\.0", part)]
     assert len(recipes) >= 4

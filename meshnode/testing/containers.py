@@ -14,13 +14,13 @@ import json
 import re
 import subprocess
 import tarfile
-import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from meshnode.cluster.security.keyfile import KeyFile, format_keys, make_key
 from meshnode.core.host.node_client import request
 from meshnode.core.host.node_registry import LocalNode, runtime_dir
 from meshnode.errors import MeshError
@@ -29,8 +29,13 @@ LABEL = "meshnode.cluster"
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 15
 BUILD = "docker build -t {image} -f docker/Dockerfile ."
-_GOSSIP, _HTTP = 7700, 7705
+GOSSIP_PORT, HTTP_PORT = 7700, 7705
 _KEY_DIRECTORY, _KEY_NAME = "/etc/meshnode", "mesh.key"  # as docker/Dockerfile lays them out
+SETTINGS = {
+    "MESHNODE_KEY_FILE": f"{_KEY_DIRECTORY}/{_KEY_NAME}",
+    "MESHNODE_HTTP_BIND": "0.0.0.0",  # published on this machine's loopback address only
+    "MESHNODE_HTTP_READ": "token",
+}
 _USER = 10001
 _FORCED = 137  # the exit code of SIGKILL
 
@@ -70,7 +75,7 @@ def up(
     Docker or the image is missing, a name or port is in use, or a node fails to start.
     """
     with _locked():
-        _check_image(image)
+        check_image(image)
         before = {node["name"]: node for node in status(project)}
         running = {name for name, node in before.items() if node["state"] == "running"}
         stopped = [name for name in before if name not in running]
@@ -81,11 +86,11 @@ def up(
         seed = next((project.container(name) for name in before), None)
         for name in started:
             if name in before:
-                _docker("start", project.container(name))
+                docker("start", project.container(name))
             else:
                 environment = {
                     "MESHNODE_NAME": name,
-                    "MESHNODE_SEEDS": f"{seed}:{_GOSSIP}" if seed else None,
+                    "MESHNODE_SEEDS": f"{seed}:{GOSSIP_PORT}" if seed else None,
                     "MESHNODE_APP": app,
                     "MESHNODE_WORKERS": workers,
                     "MESHNODE_JOIN_TIMEOUT_S": int(READY_TIMEOUT_S),  # the seed is starting at the same time
@@ -93,7 +98,7 @@ def up(
                 _run(project, name, image, environment, key, published=port + 5 if port and seed is None else 0)
             seed = seed or project.container(name)
         for name in started:
-            _wait_ready(project, name)
+            wait_ready(project, name, _is_ready)
         return status(project), len(started)
 
 
@@ -103,19 +108,19 @@ def down(project: DockerProject) -> tuple[list[str], list[str]]:
         nodes = status(project)
         running = [node for node in nodes if node["state"] == "running"]
         if running:
-            _docker("stop", "--time", str(STOP_TIMEOUT_S), *(node["container"] for node in running))
+            docker("stop", "--time", str(STOP_TIMEOUT_S), *(node["container"] for node in running))
         exit_codes = {node["container"]: _inspect(node["container"])[0]["State"]["ExitCode"] for node in running}
         if nodes:
-            _docker("rm", "--force", "--volumes", *(node["container"] for node in nodes))
-        for network in _docker("network", "ls", "--quiet", "--filter", f"label={project.label}").split():
-            _docker("network", "rm", network)
+            docker("rm", "--force", "--volumes", *(node["container"] for node in nodes))
+        for network in docker("network", "ls", "--quiet", "--filter", f"label={project.label}").split():
+            docker("network", "rm", network)
     names = [node["name"] for node in running]
     return names, [node["name"] for node in running if exit_codes[node["container"]] == _FORCED]
 
 
 def status(project: DockerProject) -> list[dict[str, Any]]:
     """The nodes of a project, in the order of their numbers."""
-    ids = _docker("ps", "--all", "--quiet", "--no-trunc", "--filter", f"label={project.label}").split()
+    ids = docker("ps", "--all", "--quiet", "--no-trunc", "--filter", f"label={project.label}").split()
     nodes = [_node_summary(found) for found in (_inspect(*ids) if ids else [])]
     return sorted(nodes, key=lambda node: [int(part) if part.isdecimal() else 0 for part in node["name"].split("-")])
 
@@ -123,13 +128,13 @@ def status(project: DockerProject) -> list[dict[str, Any]]:
 def _node_summary(found: dict[str, Any]) -> dict[str, Any]:
     container = found["Name"].lstrip("/")
     state = found["State"]
-    published = (found["NetworkSettings"]["Ports"] or {}).get(f"{_HTTP}/tcp") or []
+    published = (found["NetworkSettings"]["Ports"] or {}).get(f"{HTTP_PORT}/tcp") or []
     return {
         "name": found["Config"]["Labels"][f"{LABEL}.node"],
         "state": "running" if state["Running"] else "dead",
         "health": (state.get("Health") or {}).get("Status", "-") if state["Running"] else f"exit {state['ExitCode']}",
         "container": container,
-        "gossip": f"{container}:{_GOSSIP}",
+        "gossip": f"{container}:{GOSSIP_PORT}",
         "http": f"{published[0]['HostIp']}:{published[0]['HostPort']}" if published else None,
     }
 
@@ -138,40 +143,36 @@ def _run(
     project: DockerProject, name: str, image: str, environment: dict[str, Any], key: bytes, *, published: int
 ) -> None:
     container = project.container(name)
-    settings = {
-        **{setting: value for setting, value in environment.items() if value is not None},
-        "MESHNODE_KEY_FILE": f"{_KEY_DIRECTORY}/{_KEY_NAME}",
-        "MESHNODE_HTTP_BIND": "0.0.0.0",  # published on this machine's loopback address only
-        "MESHNODE_HTTP_READ": "token",
-    }
+    settings = {setting: value for setting, value in environment.items() if value is not None} | SETTINGS
     arguments = [
         *("--name", container, "--hostname", name, "--network", project.network),
         *("--label", project.label, "--label", f"{LABEL}.node={name}"),
-        *("--publish", f"127.0.0.1:{published or ''}:{_HTTP}"),
+        *("--publish", f"127.0.0.1:{published or ''}:{HTTP_PORT}"),
         *("--cap-drop", "ALL", "--security-opt", "no-new-privileges"),
         *(part for setting, value in settings.items() for part in ("--env", f"{setting}={value}")),
         *(("--volume", f"{Path.cwd()}:/app:ro") if settings.get("MESHNODE_APP") else ()),
     ]
-    _docker("create", *arguments, image)
+    docker("create", *arguments, image)
     try:
-        _docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=_archive(key))
-        _docker("start", container)
+        docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=_archive(key))
+        docker("start", container)
     except BaseException:
         # A container that never ran has no logs worth keeping.
         with contextlib.suppress(MeshError):
-            _docker("rm", "--force", "--volumes", container)
+            docker("rm", "--force", "--volumes", container)
         raise
 
 
-def _wait_ready(project: DockerProject, name: str) -> None:
+def wait_ready(project: DockerProject, name: str, is_ready: Callable[[str], bool]) -> None:
+    """Wait until `is_ready` holds for a node's HTTP address. Raises MeshError with its error."""
     container = project.container(name)
     deadline = time.monotonic() + READY_TIMEOUT_S
     while True:
         node = _node_summary(_inspect(container)[0])
-        if node["state"] == "running" and node["http"] and _is_ready(node["http"]):
+        if node["state"] == "running" and node["http"] and is_ready(node["http"]):
             return
         if node["state"] != "running" or time.monotonic() > deadline:
-            output = _docker("logs", "--tail", "20", container, include_stderr=True).strip().splitlines() or ["nothing"]
+            output = docker("logs", "--tail", "20", container, include_stderr=True).strip().splitlines() or ["nothing"]
             reason = next((line for line in reversed(output) if line.startswith("error: ")), output[-1])
             raise MeshError(f"{name} did not start: {reason.removeprefix('error: ')} (see: docker logs {container})")
         time.sleep(0.1)
@@ -186,27 +187,22 @@ def _is_ready(address: str) -> bool:
 
 
 def _open_network(project: DockerProject) -> None:
-    found = _docker("network", "ls", "--filter", f"name=^{project.network}$", "--format", f'{{{{.Label "{LABEL}"}}}}')
+    found = docker("network", "ls", "--filter", f"name=^{project.network}$", "--format", f'{{{{.Label "{LABEL}"}}}}')
     if not found:
-        _docker("network", "create", "--label", project.label, project.network)
+        docker("network", "create", "--label", project.label, project.network)
     elif found.strip() != project.name:
         raise MeshError(f"the name {project.network} is in use by another network; choose one with --project NAME")
 
 
 def _key_of(nodes: Any) -> bytes:
     """Return the existing cluster's mesh key, or generate one."""
-    from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-
     for node in nodes:
         packed = _docker_bytes("cp", f"{node['container']}:{_KEY_DIRECTORY}/{_KEY_NAME}", "-")
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
             member = archive.extractfile(_KEY_NAME)
             assert member is not None, "the archive member must be a regular file"
             return member.read()
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory) / _KEY_NAME
-        save_keys(path, KeyFile((make_key(),)), new=True)
-        return path.read_bytes()
+    return format_keys(KeyFile((make_key(),)))
 
 
 def _archive(key: bytes) -> bytes:
@@ -218,9 +214,10 @@ def _archive(key: bytes) -> bytes:
     return packed.getvalue()
 
 
-def _check_image(image: str) -> None:
+def check_image(image: str) -> None:
+    """Raise MeshError if Docker or the image is missing."""
     try:
-        _docker("image", "inspect", "--format", "{{.Id}}", image)
+        docker("image", "inspect", "--format", "{{.Id}}", image)
     except MeshError as error:
         if "no such image" not in str(error).lower():
             raise
@@ -230,11 +227,12 @@ def _check_image(image: str) -> None:
 
 
 def _inspect(*containers: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(_docker("inspect", "--type", "container", *containers))
+    found: list[dict[str, Any]] = json.loads(docker("inspect", "--type", "container", *containers))
     return found
 
 
-def _docker(*arguments: str, given: bytes | None = None, include_stderr: bool = False) -> str:
+def docker(*arguments: str, given: bytes | None = None, include_stderr: bool = False) -> str:
+    """Run a Docker command and return its output. Raises MeshError."""
     return _docker_bytes(*arguments, given=given, include_stderr=include_stderr).decode(errors="replace")
 
 
