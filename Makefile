@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 DEMO_READY := $(VENV)/.demo-ready
 INSTALL := sh .ci/venv $(PYTHON) $(VENV)
-FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5 --examples 600 --latency 0.15
+FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5
 
 # Many containers set this variable. Tests and demos start hundreds of processes, and each would recompile every
 # module, which takes two thirds of a node's startup time.
@@ -13,10 +13,10 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds lint ruff spelling mypy bench soak clean
 
-demo: $(DEMO_READY)  ## an evaluation and a DSPy job each survive a killed host, in about a minute
+demo: $(DEMO_READY)  ## a variable, a demo selection and a DSPy job on a mesh whose nodes are killed, in about a minute
 	$(BIN)/python -m examples.demo
 
-demo-full: $(DEMO_READY)  ## the demo on five nodes, plus DSPy on the mesh and model failover
+demo-full: $(DEMO_READY)  ## the demo on five nodes, plus an evaluation, DSPy on the mesh and model failover
 	$(FULL_DEMO)
 
 demo-llm: $(DEMO_READY)  ## a real language model gets better at a task while a node is killed; downloads SmolLM2

@@ -1,16 +1,14 @@
-"""`make demo`: an evaluation survives its killed coordinator, and a DSPy job survives its killed host.
+"""`make demo`: a mesh shares a variable, selects demos and runs a DSPy job, while its nodes are killed.
 
-Everything runs on this machine over real sockets:
+Everything runs on this machine over real sockets. A step that fails its check ends the demo with exit code 1.
 
 1. Build a dataset from the standard library's docstrings (docstrings.py).
 2. Serve the embedded model over the OpenAI API, or use LM_BASE, LM_KEY and LM_MODEL.
 3. Start three node processes with app.py, using the first as the seed.
-4. Submit "module_of" as a detached run, and kill the node that coordinates it with SIGKILL at 40 %.
-5. Repeat the evaluation locally. Exit with code 1 if the scores differ.
-6. With --full and DSPy, replace the killed node, then evaluate, compile and save a DSPy program (dspy_demo.py).
-7. With --full, call two model servers through the gateway and kill one of them mid-run (models_demo.py).
-8. With DSPy, submit a script as a job to a new mesh, and kill its host (job_demo.py). Exit with code 1 unless the job
-   returns a program that scores higher on held-out examples.
+4. Set a variable and kill the leader, select demos, and show the traffic on each channel (mesh_demo.py).
+5. With --full, kill the coordinator of a detached evaluation, and compare its score with a local one. Then compile a
+   DSPy program (dspy_demo.py), and kill one of two model servers (models_demo.py).
+6. With DSPy, submit a script as a job, and kill its host (job_demo.py).
 """
 
 from __future__ import annotations
@@ -25,21 +23,21 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 
 import meshnode
-from examples import docstrings, dspy_app, dspy_demo, job_demo, models_demo
+from examples import docstrings, dspy_app, dspy_demo, job_demo, mesh_demo, models_demo
 from examples.app import app, prompt
 from examples.docstrings import Example
 from examples.model import Model, ModelError
-from examples.processes import Failed, Process, Processes, advances, wait_for_voters
+from examples.processes import ROOT, Failed, Processes, advances
 from examples.report import Report
-from meshnode.cli.connection.http_client import get
 from meshnode.core.logs import configure_logs
 from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.models.gateway_address import past_proxies
+from meshnode.testing import Cluster
 
 KILL_AT = 0.4
 STALL_S = 120.0
@@ -87,11 +85,13 @@ def isolated(run: Callable[[Path, Report], int]) -> int:
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m examples.demo", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--full", action="store_true", help="also show DSPy on the mesh, and model failover")
-    parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes, at least 3 [3]")
-    parser.add_argument("--examples", type=int, default=200, metavar="N", help="only the first N examples [200]")
     parser.add_argument(
-        "--latency", type=float, default=0.4, metavar="S", help="latency of the embedded model in seconds [0.4]"
+        "--full", action="store_true", help="also show evaluation, DSPy on the mesh, and model failover"
+    )
+    parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes, at least 3 [3]")
+    parser.add_argument("--examples", type=int, default=600, metavar="N", help="only the first N examples [600]")
+    parser.add_argument(
+        "--latency", type=float, default=0.15, metavar="S", help="latency of the embedded model in seconds [0.15]"
     )
     options = parser.parse_args(arguments)
     if options.nodes < 3 or options.examples < 10:
@@ -113,51 +113,46 @@ async def _run(
     processes: Processes, dev: list[Example], directory: Path, report: Report, options: argparse.Namespace
 ) -> int:
     await _start_model(processes, options.latency, report)
+    vendor = (await processes.start("vendor", ["lm", "serve", "--latency", "0.2"]).wait_ready(120.0))["base"]
+    env = {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-for-the-demo"}
     began = time.monotonic()
-    nodes = await _start_nodes(processes, options.nodes)
-    await _wait_alive(nodes)
-    await wait_for_voters(nodes[0], 3)
-    report.mesh(len(nodes), time.monotonic() - began, nodes[0].ready["gossip"])
+    with Cluster(options.nodes, app=APP, folder=ROOT, env=env, providers=["openai"], gossip_profile="lan") as cluster:
+        client = cluster.client_settings()
+        report.mesh(options.nodes, time.monotonic() - began, client["seeds"][0])
+        async with meshnode.Node(meshnode.Config(name="laptop", app=APP, **client), app=app) as laptop:
+            await mesh_demo.run(cluster, laptop, report)
+            if options.full and not await _run_extras(processes, cluster, laptop, dev, directory, report):
+                return 1
+            if dspy_app.is_installed():
+                await job_demo.run(cluster, laptop, vendor, directory, report)
+    return 0
 
-    config = meshnode.Config(name="client", port=0, role="client", seeds=(nodes[0].ready["gossip"],), app=APP)
-    async with meshnode.Node(config, app=app) as node:
-        mesh, killed = await _evaluate_and_kill(node, nodes, dev, report)
-        report.shares(mesh, [node.name for node in nodes], killed=killed.name)
-        nodes.remove(killed)
+
+async def _run_extras(
+    processes: Processes, cluster: Cluster, laptop: meshnode.Node, dev: list[Example], directory: Path, report: Report
+) -> bool:
+    """Run the steps of --full; return whether they passed."""
+    mesh, killed = await _evaluate_and_kill(laptop, cluster, dev, report)
+    report.shares(mesh, cluster.names, killed=killed)
     alone = meshnode.Config(name="alone", port=0, http=False, workers=1, worker_threads=LOCAL_THREADS, app=APP)
     async with meshnode.Node(alone, app=app) as node:
         with report.progress("locally", len(dev)) as bar:
             local = await node.evaluate(PROGRAM, dev, metric="exact", distributed=False, on_progress=bar)
     report.results(mesh, local)
     if not report.verdict(mesh, local, differing=_differing(mesh, local)):
-        return 1
-    if options.full and not await _run_extras(processes, nodes, dev, directory, report):
-        return 1
+        return False
+    await asyncio.to_thread(cluster.restart, killed)
     if dspy_app.is_installed():
-        processes.terminate()  # the job has its own mesh
-        await job_demo.run(processes, directory, report)
-    return 0
-
-
-async def _run_extras(
-    processes: Processes, nodes: list[Process], dev: list[Example], directory: Path, report: Report
-) -> bool:
-    """Run the steps of --full on the surviving nodes; return whether they passed."""
-    seed = nodes[0].ready["gossip"]
-    if dspy_app.is_installed():
-        replacement = await _start_node(processes, len(nodes) + 2, "--seed", seed)
-        await _wait_alive([replacement, *nodes])
-        train = docstrings.load()[0]
-        saved = directory / "compiled.json"
-        if not await asyncio.to_thread(dspy_demo.run, replacement.ready["gossip"], train, dev, saved, report):
+        train, saved = docstrings.load()[0], directory / "compiled.json"
+        if not await asyncio.to_thread(dspy_demo.run, cluster, train, dev, saved, report):
             return False
-    return not models_demo.is_installed() or await models_demo.run(processes, seed, report)
+    return not models_demo.is_installed() or await models_demo.run(processes, cluster.client_settings(), report)
 
 
 async def _evaluate_and_kill(
-    client: meshnode.Node, nodes: list[Process], dev: list[Example], report: Report
-) -> tuple[EvaluationResult, Process]:
-    """Submit a detached run and kill its coordinator. Return the result and the killed process."""
+    client: meshnode.Node, cluster: Cluster, dev: list[Example], report: Report
+) -> tuple[EvaluationResult, str]:
+    """Submit a detached run and kill its coordinator. Return the result and the killed node."""
     run = await client.detached.evaluate(PROGRAM, dev, metric="exact")
     report.submitted(run.id, (await run.progress()).copies)
     killed = None
@@ -166,12 +161,11 @@ async def _evaluate_and_kill(
             if status.progress is not None:
                 bar(latest := msgspec.convert(status.progress, Progress))
                 if killed is None and status.done >= KILL_AT * len(dev):
-                    killed = next(node for node in nodes if node.name == status.owner)
-                    killed.kill()
-                    report.killed(killed.name, killed.popen.pid, status.done)
+                    cluster.kill(killed := status.owner)
+                    report.killed(killed, status.done)
         result, status = await run.wait(), await run.progress()
         assert isinstance(result, EvaluationResult)
-        if killed is None or status.owner == killed.name:
+        if killed is None or status.owner == killed:
             raise Failed("the run ended before its coordinator was killed; use more --examples or --latency")
         bar(msgspec.structs.replace(latest, done=result.examples, score=result.score))
     report.took_over(status.owner, result.resumed)
@@ -205,33 +199,6 @@ async def _start_model(processes: Processes, latency_s: float, report: Report) -
     process = processes.start("lm", ["lm", "serve", "--port", "0", "--latency", str(latency_s)])
     base = os.environ["LM_BASE"] = (await process.wait_ready(120.0))["base"]
     report.model(base, latency_s)
-
-
-async def _start_nodes(processes: Processes, count: int) -> list[Process]:
-    first = await _start_node(processes, 1)
-    seed = first.ready["gossip"]
-    others = (_start_node(processes, number, "--seed", seed) for number in range(2, count + 1))
-    return [first, *await asyncio.gather(*others)]
-
-
-async def _start_node(processes: Processes, number: int, *more: str) -> Process:
-    arguments = ["start", "--port", "0", "--app", APP, "--workers", "1", "--name", f"node-{number}", *more]
-    process = processes.start(f"node-{number}", arguments)
-    await process.wait_ready(120.0)
-    return process
-
-
-async def _wait_alive(nodes: list[Process]) -> None:
-    """Wait until the last node lists every node as alive."""
-    deadline = time.monotonic() + 120.0
-    seen: list[dict[str, Any]] = []
-    while time.monotonic() < deadline:
-        seen = await asyncio.to_thread(get, nodes[-1].ready["http"], "/members")
-        if sum(member["state"] == "alive" for member in seen) == len(nodes):
-            return
-        await asyncio.sleep(0.1)
-    states = ", ".join(f"{member['name']} {member['state']}" for member in seen)
-    raise Failed(f"after 120 s {nodes[-1].name} knows only: {states}")
 
 
 def _differing(mesh: EvaluationResult, local: EvaluationResult) -> int:

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import meshnode
 from examples.app import app
 from examples.docstrings import Example
 from examples.dspy_app import PROGRAM
 from examples.report import Report
+from meshnode.testing import Cluster
 
 TRAIN = 300
 DEV = 150
@@ -30,7 +30,7 @@ def prepare(directory: Path) -> None:
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "true"
 
 
-def run(seed: str, train: list[Example], dev: list[Example], saved: Path, report: Report) -> bool:
+def run(cluster: Cluster, train: list[Example], dev: list[Example], saved: Path, report: Report) -> bool:
     """Evaluate, compile, evaluate again, save; True if the score rose and plain DSPy predicts the same."""
     import dspy
 
@@ -42,7 +42,7 @@ def run(seed: str, train: list[Example], dev: list[Example], saved: Path, report
         return bool(example.answer == prediction.answer)
 
     assert app.lm_builder is not None, "examples.dspy_app declares it"
-    with meshnode.connect(seed, app=app, log_level="error") as mesh, dspy.context(lm=app.lm_builder()):
+    with cluster.connect(app=app, log_level="error") as mesh, dspy.context(lm=app.lm_builder()):
         program = mesh.remote(PROGRAM)
         evaluate = mesh.Evaluate(devset=devset, metric=exact)
         began = time.monotonic()

@@ -12,6 +12,7 @@ import importlib.util
 import time
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
 
 import meshnode
 from examples import llama
@@ -31,19 +32,19 @@ def is_installed() -> bool:
     return importlib.util.find_spec("openai") is not None
 
 
-async def run(processes: Processes, seed: str, report: Report) -> bool:
+async def run(processes: Processes, client: dict[str, Any], report: Report) -> bool:
     """Send requests while killing one server; return True if none failed."""
     missing = llama.missing()
     servers = [_start_server(processes, f"{name}-server", real=missing is None) for name in NAMES]
     bases = [(await server.wait_ready(120.0))["base"] for server in servers]
-    arguments = ("start", "--port", "0", "--seed", seed, "--model")
+    arguments = ("start", "--port", "0", "--seed", client["seeds"][0], "--mesh-key", str(client["key_file"]), "--model")
     nodes = [
         processes.start(name, [*arguments, f"{MODEL}={base}", "--name", name])
         for name, base in zip(NAMES, bases, strict=True)
     ]
     for node_process in nodes:
         await node_process.wait_ready(120.0)
-    async with meshnode.Node(meshnode.Config(name="asked", port=0, role="client", seeds=(seed,))) as node:
+    async with meshnode.Node(meshnode.Config(name="asked", **client | {"http": True})) as node:
         await _wait_offered(node)
         base = f"http://{node.ready['http']}/v1"
         report.models(MODEL, NAMES, base, missing)
@@ -95,7 +96,7 @@ def _start_server(processes: Processes, name: str, *, real: bool) -> Process:
 
 async def _wait_offered(node: meshnode.Node) -> None:
     deadline = time.monotonic() + 120.0
-    while len(node.models.offers()) < len(NAMES):
+    while (offers := sum(offer.model == MODEL for _, offer in node.models.offers())) < len(NAMES):
         if time.monotonic() > deadline:
-            raise Failed(f"after 120 s {len(node.models.offers())} of {len(NAMES)} nodes offer their model")
+            raise Failed(f"after 120 s {offers} of {len(NAMES)} nodes offer their model")
         await asyncio.sleep(0.05)

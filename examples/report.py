@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from rich import box
 from rich.console import Console
@@ -17,9 +18,16 @@ from rich.table import Table
 if TYPE_CHECKING:
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.jobs.reader import JobResult
+    from meshnode.optimization.demos import RoundProgress
     from meshnode.optimization.results import HeldOut
 
 LABEL = 12
+CHANNELS = {
+    "inference": "program runs and model requests",
+    "coordination": "Raft, votes and membership",
+    "telemetry": "progress and status",
+    "real_time": "load and live values",
+}
 
 
 class Report:
@@ -31,7 +39,7 @@ class Report:
     def title(self, nodes: int) -> None:
         """Print the heading."""
         self._console.print(
-            f"\n[bold]meshnode[/bold]: {nodes} nodes evaluate one program; the coordinator is killed mid-run\n"
+            f"\n[bold]meshnode[/bold]: {nodes} nodes share a variable, select demos and run a job; some are killed\n"
         )
 
     def data(self, examples: int, modules: int, chance: float) -> None:
@@ -50,12 +58,56 @@ class Report:
 
     def mesh(self, nodes: int, seconds: float, seed: str) -> None:
         """Report that the mesh has formed."""
-        message = f"{nodes} node processes with seed {seed}; all alive after {seconds:.1f} s\n"
+        message = f"{nodes} node processes joined by the seed {seed}; all alive after {seconds:.1f} s\n"
         self._line("mesh", message)
 
-    def killed(self, name: str, pid: int, done: int) -> None:
+    def leader_killed(self, name: str, value: float) -> None:
+        """Report a write, and the death of the leader that committed it."""
+        self._line("variable", f"a laptop set temperature to {value}; then [red]the leader, {name}, got SIGKILL[/red]")
+
+    def leader_replaced(self, name: str, seconds: float, value: float) -> None:
+        """Report the election, and the value after it."""
+        self._line("", f"{name} leads after {seconds:.1f} s, and [green]temperature is still {value}[/green]")
+
+    def caught_up(self, name: str, value: float) -> None:
+        """Report what the restarted node reads."""
+        self._line("", f"{name} restarted, and reads the {value} that was set while it was down\n")
+
+    def round_phases(self) -> Callable[[str, RoundProgress], None]:
+        """Return a subscriber that reports when the first node reaches the vote."""
+        voters: set[str] = set()
+
+        def receive(node_id: str, progress: RoundProgress) -> None:
+            if progress.phase == "vote" and not voters:
+                voters.add(node_id)
+                self._line("selection", f"the nodes proposed {progress.candidates} candidates, scored them, and vote")
+
+        return receive
+
+    def selection_score(self, result: EvaluationResult, modules: int) -> None:
+        """Print the held-out score of the selected demos."""
+        self._line("score", f"{result.score:.1f} on {result.examples} held-out docstrings of their {modules} modules")
+
+    def selected(self, demos: Sequence[Mapping[str, Any]], examples: int, signers: int, validators: int) -> None:
+        """Report an agreed selection, with its first demos."""
+        agreed = f"[green]the nodes agreed on {len(demos)} of {examples} examples[/green]"
+        self._line("demos", f"{agreed}; {signers} of {validators} signed the proof")
+        for demo in demos[:3]:
+            self._line("", escape(f"{demo['answer']}: {textwrap.shorten(demo['docstring'], 60)}"))
+
+    def channels(self, nodes: Sequence[Mapping[str, Any]]) -> None:
+        """Print what the nodes have sent on each channel, given their channel statistics."""
+        table = Table("  channel", "carries", box=box.SIMPLE_HEAD, pad_edge=False)
+        table.add_column("messages", justify="right")
+        table.add_column("bytes", justify="right")
+        for name, purpose in CHANNELS.items():
+            totals = (sum(node[name][key] for node in nodes) for key in ("sent", "bytes_sent"))
+            table.add_row(f"  {name}", purpose, *(f"{total:,}" for total in totals))
+        self._console.print(table)
+
+    def killed(self, name: str, done: int) -> None:
         """Report which node was killed, and when."""
-        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {done} examples; it coordinated the run")
+        self._line("", f"[red]{name} got SIGKILL[/red] after {done} examples; it coordinated the run")
 
     def submitted(self, run: str, copies: Sequence[str]) -> None:
         """Report where a detached run is stored."""
@@ -104,15 +156,13 @@ class Report:
         """Print a table of the distributed and local results."""
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
         table.add_column("  evaluated")
-        for column in ("score", "examples", "failed", "retries", "rate", "time"):
+        for column in ("score", "examples", "failed", "retries"):
             table.add_column(column, justify="right")
         for label, result in (("on the mesh", mesh), ("locally", local)):
             table.add_row(
                 f"  {label}",
                 f"{result.score:.2f}",
                 *map(str, (result.examples, result.failed, result.retries)),
-                f"{result.examples / result.seconds:.0f}/s",
-                f"{result.seconds:.1f} s",
             )
         self._console.print(table)
 
@@ -190,9 +240,9 @@ class Report:
         self._line("", "so it gains from more and better demos, and says nothing about a real model's gain")
         self._line("submitted", f"job {run}, to a mesh of {hosts} hosts")
 
-    def host_killed(self, name: str, pid: int, responses: int) -> None:
+    def host_killed(self, name: str, responses: int) -> None:
         """Report which job host was killed, and when."""
-        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {responses} responses")
+        self._line("", f"[red]{name} got SIGKILL[/red] after {responses} responses")
 
     def job_done(self, result: JobResult, received: int) -> None:
         """Print what the restart cost. `received` is the number of requests that reached the vendor."""

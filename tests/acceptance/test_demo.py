@@ -34,18 +34,20 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
     ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=500)
     out = " ".join(ran.stdout.split())
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert re.search(r"node-1 \(pid \d+\) got SIGKILL after \d+ examples; it coordinated the run", out)
-    assert re.search(r"node-[23] took over, and reused [1-9]\d+ stored rows", out)
-    shares = re.search(r"node-1 (\d+) \d+\.\d % killed node-2 (\d+) \d+\.\d % node-3 (\d+) ", out)
-    assert shares, out
-    assert int(shares[1]) > 0
-    assert sum(map(int, shares.groups())) == 160
-    mesh, local = re.findall(r"(?:on the mesh|locally) (\d+\.\d\d) 160 0 \d+ \d+/s", out)
+    assert re.search(r"got SIGKILL node-\d leads after \S+ s, and temperature is still 0.2", out)
+    assert re.search(r"the nodes agreed on 8 of \d+ examples; [23] of 3 signed", out)
+    for channel in ("inference", "coordination", "telemetry", "real_time"):
+        assert re.search(rf"{channel} \D+ [1-9]", out)
+    assert re.search(r"node-\d got SIGKILL after \d+ examples; it coordinated the run", out)
+    assert re.search(r"node-\d took over, and reused [1-9]\d+ stored rows", out)
+    shares = [int(share) for share in re.findall(r"node-\d (\d+) \d+\.\d %", out)]
+    assert (len(shares), sum(shares), min(shares) > 0) == (3, 160, True)
+    mesh, local = re.findall(r"(?:on the mesh|locally) (\d+\.\d\d) 160 0 \d+", out)
     assert mesh == local != "0.00"
     assert f"The scores are equal to the last digit: {mesh}, and so is every single prediction." in out
     assert re.search(r"model-1's server \(pid \d+\) got SIGKILL after \d+ answers", out)
     assert "No call failed: 24 of 24 were answered." in out
-    assert re.search(r"host-\d restarted the script, and replayed ([1-9]\d+) of \1 responses", out)
+    assert re.search(r"node-\d restarted the script, and replayed ([1-9]\d+) of \1 responses", out)
     assert "a stand-in, not an LLM" in out
     paid = re.search(r"paid again (\d+) of (\d+) requests", out)
     assert paid, out
