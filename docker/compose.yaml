@@ -14,7 +14,7 @@ x-node: &node
     network: ${BUILD_NETWORK:-default}
     args:
       BASE_IMAGE: ${BASE_IMAGE:-python:3.12-slim}
-      EXTRAS: ${EXTRAS:-}
+      EXTRAS: ${EXTRAS:-dspy}
   command: start
   secrets: [mesh_key, node_token]
   volumes:
@@ -38,6 +38,12 @@ x-settings: &settings
   MESHNODE_TOKEN_FILE: /run/secrets/node_token
   LM_BASE: ${LM_BASE:-http://model:8000/v1}
   LM_MODEL: ${LM_MODEL:-tiny}
+  # The gateway offers that server in the place of OpenAI.
+  MESHNODE_PROVIDERS: openai
+  OPENAI_BASE_URL: ${LM_BASE:-http://model:8000/v1}
+  OPENAI_API_KEY: ${LM_KEY:-none}
+  LM_KEY: ${LM_KEY:-none}
+  MESHNODE_ACCEPT_APPS: /var/lib/meshnode/apps
 
 services:
   founder:
@@ -49,7 +55,7 @@ services:
     volumes:
       - ${MESHNODE_APP_DIR:-../examples}:${MESHNODE_APP_MOUNT:-/app/examples}:ro
       - founder-data:/var/lib/meshnode
-    ports: ["127.0.0.1:${MESHNODE_PAGE_PORT:-7705}:7705"]
+    ports: ["127.0.0.1:${MESHNODE_PAGE_PORT:-7705}:7705", "127.0.0.1:${JOIN_PORT:-7700}:7700"]
     depends_on: [model]
 
   # The image declares a data volume, so each replica keeps its own state and identity across restarts.

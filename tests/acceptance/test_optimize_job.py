@@ -16,7 +16,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.timeout(600)
 
 MORE_TICKETS = """
-train = [dspy.Example(ticket=f"No. {n}", team=("billing", "shipping")[n % 2]).with_inputs("ticket") for n in range(80)]
+train = [dspy.Example(ticket=f"No. {n}", answer=("billing", "sales")[n % 2]).with_inputs("ticket") for n in range(80)]
 """
 
 
@@ -25,10 +25,10 @@ async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # 
         await asyncio.sleep(random.random() * 0.02)
         await whole(200, model.response_to(request.path, request.json))(request, write)
 
-    start = "\n".join(readme_blocks("Submitting a script")[0].splitlines()[:-4])
+    start = "\n".join(readme_blocks("Submitting a script")[0].splitlines()[:-6])
     [end] = readme_blocks("Optimizing the script")
-    options = "prediction.team, reflection_lm=dspy.LM('openai/gpt-4o'), max_trials=5)"
-    end = end.replace("prediction.team)", options).replace("valset=more[:2], ", "")
+    options = "exact_match, reflection_lm=dspy.LM('openai/gpt-4o'), max_trials=5)"
+    end = end.replace("exact_match)", options).replace("[:60]", "[2:]").replace("[60:]", "[:2]")
     script, server = start + MORE_TICKETS + end, vendor_job.server
     server.answer_by(respond)
     async with vendor_job.attempt() as gateway:

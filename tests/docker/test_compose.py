@@ -44,6 +44,7 @@ def compose(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Comp
         "MESHNODE_KEY": str(key),
         "NODE_TOKEN_FILE": str(token),
         "MESHNODE_PAGE_PORT": "0",
+        "JOIN_PORT": "0",
     }
 
     def run(*arguments: str, **settings: str) -> subprocess.CompletedProcess[str]:
