@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 
 import meshnode
 from meshnode import App, Config, ConfigError, CoreNode, NoLeader
 from meshnode.core.host.inherited_settings import HOST_SETTINGS, MESH_WIDE_SETTINGS
+from meshnode.core.host.node_registry import registered
 from meshnode.state.variable_declarations import JOB_VALUES, UNKNOWN_STATE
 from tests.support.internals import components_of
 
@@ -50,3 +52,12 @@ def test_settings_that_every_node_shares_are_inherited():
     fields = Config.model_fields
     assert {name for name, field in fields.items() if "on every node" in field.description} == set(MESH_WIDE_SETTINGS)
     assert set(HOST_SETTINGS) <= fields.keys()
+
+
+async def test_a_bare_connect_beside_a_running_node_warns(tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setattr("meshnode.node.blocking_client.log", log := Mock())
+    async with CoreNode(Config(port=0)) as server:
+        with registered(server.ready | {"http": "127.0.0.1:1"}, "token"):
+            await asyncio.to_thread(lambda: meshnode.connect().close())
+        assert f'connect("{server.ready["gossip"]}")' in log.warning.call_args.args[0]

@@ -9,9 +9,11 @@ import shutil
 import pytest
 
 from meshnode import Node
+from meshnode.cluster.membership.messages import JoinRejection
 from meshnode.core.node_identity import load_identity
 from meshnode.errors import JoinError, Unreachable
 from tests.meshnode.cluster.security.conftest import Nodes, states
+from tests.support.internals import components_of
 from tests.support.ports import free_base
 from tests.support.waiting import until
 
@@ -71,6 +73,19 @@ async def test_a_clone_of_the_founder_is_rejected_while_a_stored_peer_is_off(nod
         await nodes.start("clone", data_dir=copy, key_file=key_file, join_timeout_s=5 if has_peer else 1)
     await founder.variables.register("count", int, 1)
     assert founder.failure is None
+
+
+async def test_a_clone_that_started_alone_stops_at_its_first_contact(nodes: Nodes, monkeypatch) -> None:
+    founder = await nodes.start("founder", data_dir=nodes.folder / "founder")
+    peer = await nodes.start("peer", founder, role="node")
+    copy = shutil.copytree(nodes.folder / "founder", nodes.folder / "copy")
+    stored = json.loads((copy / "peers.json").read_text())
+    (copy / "peers.json").write_text(json.dumps(stored | {"writer": None}))
+    busy = lambda request: JoinRejection(request.nonce, peer.node_id, "busy", retry=True)  # noqa: E731
+    monkeypatch.setattr(components_of(peer).membership, "respond_to_join", busy)
+    with pytest.raises(JoinError, match="already runs as 'founder'"):
+        await (await nodes.start("clone", data_dir=copy, join_timeout_s=0.2)).wait_left()
+    assert states(peer) == {"founder": "alive", "peer": "alive"}
 
 
 async def call(node: Node, peer: str) -> object:
