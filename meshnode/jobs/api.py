@@ -187,12 +187,14 @@ class Jobs:
             JobReader.in_store(store, run.run_id),
         )
 
+        site = replace(self._site(), keys=keys, is_submitters=True)
+
         async def attempt() -> MeshError | None:
             try:
                 async with within_budget(self._mesh, run.run_id, packed.request.budget_usd):
                     while not stop.is_set():
                         with suppress(Unreachable):  # an outage has reached the script, which a restart undoes
-                            await Execution(replace(self._site(), keys=keys), run.run_id, writer, LiveProgress()).run()
+                            await Execution(site, run.run_id, writer, LiveProgress()).run()
                             return None
                         await asyncio.sleep(RESTART_S)
                 return interrupted

@@ -31,7 +31,7 @@ class Attempt:
     writer: CopyWriter
     env: Mapping[str, str] = field(default_factory=dict)
     direct: Sequence[str] = ()
-    has_kept_files: bool = False  # it resumes from them, and so need not repeat the earlier requests
+    checkpoint_at: float = 0.0  # the Unix time of the newest kept file from which it resumes; 0 without any
     dotenv_names: frozenset[str] = frozenset()
     folders: Mapping[str, Path] = field(default_factory=dict)
     notes: Path | None = None
@@ -48,7 +48,7 @@ class ReplayReport(msgspec.Struct):
     has_diverged: it sent other requests than the earlier attempts did. failed: requests that ended in an error.
     masked: replayed responses whose request had another time, random code or job folder. difference: if it has
     diverged, a heading and a diff of its first new request against the nearest recorded one.
-    may_repeat_samples: it had kept files and repeats a request, so it may have got responses that it had used before.
+    may_repeat_samples: only earlier releases set it.
     """
 
     recorded: int = 0

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from meshnode.detached.chunks import CHUNK_BYTES
+from meshnode.jobs.downloads import LINKS
 from meshnode.jobs.result_list import StoredFile
 from meshnode.jobs.workspace import OWN_FILES
 from meshnode.shipping.project import Project
@@ -40,11 +41,12 @@ class Stamp(NamedTuple):
     changed_ns: int
     inode: int
     mode: int
+    modified_ns: int
 
     @classmethod
     def of(cls, status: os.stat_result) -> Stamp:
         """Return the stamp of a file's status."""
-        return cls(status.st_size, status.st_ctime_ns, status.st_ino, status.st_mode)
+        return cls(status.st_size, status.st_ctime_ns, status.st_ino, status.st_mode, status.st_mtime_ns)
 
     @property
     def is_reliable(self) -> bool:
@@ -70,7 +72,7 @@ class Scanner:
     def __init__(self, root: Path, submitted: Project, is_kept: Callable[[str], bool] = lambda _: False) -> None:
         self.root = root
         self._submitted = {f"project/{one.path}": one for one in submitted.files}
-        self._links = {f"project/{path}" for path in submitted.links}
+        self._links = {f"project/{path}" for path in submitted.links} | LINKS.keys()
         self._is_kept = is_kept
         self._unchanged: dict[str, Stamp] = {}
 

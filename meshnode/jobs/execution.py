@@ -9,7 +9,7 @@ which ends it.
 from __future__ import annotations
 
 import asyncio
-import os
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
@@ -30,6 +30,7 @@ from meshnode.evaluation.spending import spent_on
 from meshnode.jobs import parts
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.changes import Scanner
+from meshnode.jobs.downloads import link_downloads, trim_downloads
 from meshnode.jobs.evaluations import EvaluationFile
 from meshnode.jobs.job_secrets import unseal
 from meshnode.jobs.kept_files import KeptFiles
@@ -45,8 +46,9 @@ from meshnode.jobs.results import AttemptResults
 from meshnode.jobs.terms import stored_terms
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.verdict import JobVerdict, caveats
-from meshnode.jobs.workspace import STARTUP, Workspace
+from meshnode.jobs.workspace import Workspace, home_variables, install_hooks
 from meshnode.mesh import Mesh
+from meshnode.models.gateway_address import KEY_VARIABLE
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.service import Models
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
@@ -69,7 +71,7 @@ class Site:
     """The resources with which a host runs jobs.
 
     folder: links to the workspaces. max_bytes: bounds each of them. mesh_variables: let a job join the host's mesh.
-    known_secrets: those of its configuration, which are never shipped.
+    known_secrets: those of its configuration, which are never shipped. is_submitters: jobs see this user's home.
     """
 
     name: str
@@ -81,6 +83,12 @@ class Site:
     models: Models
     mesh_variables: Callable[[], Mapping[str, str]]
     known_secrets: Callable[[], ConfiguredSecrets]
+    is_submitters: bool = False
+
+    @property
+    def downloads(self) -> Path:
+        """The folder of the downloads that its jobs share."""
+        return self.folder.with_name("downloads")
 
     @property
     def unstored(self) -> UnstoredFolders:
@@ -107,7 +115,8 @@ class Execution:
         self._gateway: AttemptGateway | None = None
         self._activity = "preparing its files and packages"
         self._is_finishing = False  # the command has ended, or is being ended
-        self._has_started = self._has_succeeded = self._has_kept_files = False
+        self._has_started = self._has_succeeded = False
+        self._checkpoint_at = 0.0
         self._has_command_ended = asyncio.Event()
         self._is_over = asyncio.Event()
         self._counted_at = time.monotonic()
@@ -188,7 +197,7 @@ class Execution:
                 secrets=secrets,
                 env=spec.env,
                 direct=spec.direct,
-                has_kept_files=self._has_kept_files,
+                checkpoint_at=self._checkpoint_at,
                 store=self._writer.store,
                 writer=self._writer,
                 dotenv_names=await asyncio.to_thread(defined_names, self._dotenv_files(project)),
@@ -207,23 +216,25 @@ class Execution:
                 open_attempt_gateway(site.models, site.mesh, attempt)
             )
             self._log.hide(secrets_of(gateway.environment))
+            keys = dict.fromkeys(project.key_names, gateway.environment[KEY_VARIABLE])
+            launch = self._launch(environment, keys | secrets, gateway)
             self._activity, self._state.is_running = "", True
             with self._verdict.watching(self._state, gateway):
                 await self._store()  # before the first side effect
-                ending = await self._run_until_interrupted(self._launch(environment, secrets, gateway), gateway)
+                ending = await self._run_until_interrupted(launch, gateway)
             self._has_succeeded = not ending.reason
         ending = await self._verdict.judge(site.mesh, self._run_id, self._state, ending)
-        if not gateway.report.recorded + gateway.report.requested + gateway.counts.failed:
-            await self._warn_of_unseen_requests(is_success=not ending.reason)
+        if not (ending.reason or gateway.report.recorded + gateway.report.requested + gateway.counts.failed):
+            await self._warn_of_unseen_requests()
         self._state.exit_code = ending.code
         if ending.reason:
             raise AppError(ending.reason)
 
-    async def _warn_of_unseen_requests(self, *, is_success: bool) -> None:
+    async def _warn_of_unseen_requests(self) -> None:
         mesh = self._site.mesh
         has_budget = mesh.state.machine.ledger.rules(account_of_run(self._run_id)) is not None
         if has_budget and await spent_on(mesh, self._run_id) is None:  # its remote programs are not recorded either
-            self._state.warning = _UNSEEN if is_success else ""  # beside an error, it would mislead
+            self._state.warning = "; ".join(filter(None, (self._state.warning, _UNSEEN)))
             self._warn(_UNSEEN)
 
     async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
@@ -233,17 +244,22 @@ class Execution:
             self._evaluations.create(self._workspace.evaluations)
         except OSError as error:
             raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
+        is_kept = KeptFiles(self._spec.keep).may_include
+        await asyncio.to_thread(link_downloads, self._site.downloads, self._workspace.root, is_kept)
         folder = self._workspace.project
         if project.files or project.folders:
             await cache.checkout(project, lambda: self._job.project_content(project), folder)
         extra = NOTEBOOK_PACKAGES if _is_notebook(script) else ()
         stored = await self._job.part(parts.VERSIONS)
         earlier = None if stored is None else msgspec.json.decode(stored, type=Versions)
-        building = cache.environment(folder, script, on_output=self._log.add_output, extra=extra, earlier=earlier)
+        building = cache.environment(
+            folder, script, on_output=self._log.add_output, extra=extra, earlier=earlier, active=project.environment
+        )
         environment = await stack.enter_async_context(building)
-        if earlier is None or earlier.requirements != environment.versions.requirements:
+        if earlier is None or self._state.attempts == 1 or earlier.requirements != environment.versions.requirements:
             await self._store(Delta(parts=[json_part(parts.VERSIONS, environment.versions)]))
-        for warning in environment.warnings:
+        self._state.warning = environment.shortfall
+        for warning in filter(None, (*environment.warnings, environment.shortfall)):
             self._warn(warning)
         if withheld := [name for name in project.withheld if name not in (*self._spec.secrets, *self._spec.env)]:
             self._log.add_note(f"withheld from .env: {', '.join(withheld)}")
@@ -257,14 +273,14 @@ class Execution:
         spec, workspace = self._spec, self._workspace
         variables = {
             **workspace.variables(self._run_id, spec.seed),
+            **(home_variables() if self._site.is_submitters else {}),
             **self._site.mesh_variables(),
             **environment.variables,
             **spec.env,
             **secrets,
             **gateway.environment,
         }
-        paths = (str(STARTUP), spec.env.get("PYTHONPATH"), environment.variables.get("PYTHONPATH"))
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        variables = install_hooks(environment, variables, workspace.project)
         command = spec.command
         if spec.script is not None:
             command = (
@@ -325,7 +341,8 @@ class Execution:
         except OSError as error:
             raise StorageError(f"{self._site.name} cannot write the job's files: {error.strerror}") from None
         if count:
-            self._has_kept_files = True
+            times = [one.modified_ns / 1e9 or math.inf for one in restored]
+            self._checkpoint_at = max(times) if count == len(restored) else math.inf
             self._log.add_note(f"restored {count:,} kept file{'s' if count > 1 else ''}")
         report = UnstoredFiles(attempt=number, host=self._site.name, folder=str(folders.link(self._run_id, number)))
         scanner = Scanner(root, project, kept.may_include)
@@ -347,6 +364,7 @@ class Execution:
         self._workspace.unlock()
         self._site.unstored.collect()
         self._site.unstored.expire()
+        trim_downloads(self._site.downloads, self._site.max_bytes)
 
     async def _flush_until_over(self) -> None:
         stored_at = collected_at = time.monotonic()
@@ -373,9 +391,6 @@ class Execution:
         if gateway is not None:
             if gateway.report.has_diverged and not state.replay.has_diverged:
                 self._log.add_note(_DIVERGED)
-            if gateway.report.may_repeat_samples and not state.replay.may_repeat_samples:
-                state.warning = _REPEATED_SAMPLES
-                self._warn(_REPEATED_SAMPLES)
             state.replay = replace(gateway.report)
             self._live.done = state.replay.recorded + state.replay.requested
         self._live.score = self._evaluations.summary.get("score")
@@ -421,10 +436,6 @@ class Execution:
 _UNSEEN = (
     "no model response was recorded, so the budget did not apply to any; if the job called a model, it bypassed the "
     "gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
-)
-_REPEATED_SAMPLES = (
-    "the script got its kept files back and sends equal requests; if it skipped finished samples, replay gave it those "
-    "again: put each sample's number in its request, for example as the seed"
 )
 _DIVERGED = (
     "warning: the script sends other requests than before, so it pays for them again; "

@@ -16,6 +16,7 @@ from meshnode.jobs.result_list import StoredFile, read_contents
 from meshnode.jobs.workspace import OWN_FILES, Workspace
 from meshnode.recovery import Reason
 from meshnode.shipping.project import Project
+from meshnode.shipping.verified_files import set_modified
 
 
 class KeptFiles:
@@ -54,6 +55,7 @@ class KeptFiles:
                 warn(f"{file.name} is not restored, because it was being replaced when this job was backed up")
             else:
                 restored.append(file)
+        await asyncio.to_thread(_restore_times, restored, root)
         return restored
 
     def restore_unstored(self, earlier: Workspace, root: Path) -> int:
@@ -63,6 +65,15 @@ class KeptFiles:
         for path in paths:
             os.link(earlier.root / path, _make_room(root / path), follow_symlinks=False)
         return len(paths)
+
+
+def _restore_times(files: Sequence[StoredFile], root: Path) -> None:
+    """Set the modification times. A folder gets that of its newest file."""
+    ordered = sorted(files, key=lambda one: one.modified_ns)
+    for path, modified_ns in {
+        path: one.modified_ns for one in ordered for path in (one.path, *folders_of(one.path))
+    }.items():
+        set_modified(root / path, modified_ns)
 
 
 def _in_workspace(path: str) -> str:

@@ -25,13 +25,17 @@ PAGES_PER_READ = 8
 
 
 class ResultFile(msgspec.Struct, frozen=True):
-    """A file that a job created or changed. path: relative to its folder. attempt: the latest one that had it."""
+    """A file that a job created or changed. path: relative to its folder. attempt: the latest one that had it.
+
+    modified_ns: its modification time; 0 if unknown.
+    """
 
     path: str
     size: int
     sha256: str
     executable: bool = False
     attempt: int = 0
+    modified_ns: int = 0
 
 
 class JobResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -171,4 +175,6 @@ class JobReader:
 
 
 def _describe(files: list[StoredFile]) -> list[ResultFile]:
-    return [ResultFile(one.name, one.size, one.digest.hex(), one.executable, one.attempt) for one in files]
+    return [
+        ResultFile(one.name, one.size, one.digest.hex(), one.executable, one.attempt, one.modified_ns) for one in files
+    ]

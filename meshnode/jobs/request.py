@@ -6,6 +6,8 @@ import math
 import os
 import re
 import shlex
+import shutil
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,19 +16,23 @@ from typing import Any, TypedDict
 import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import Redaction
 from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
+from meshnode.jobs.exported_variables import named_variables
 from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.parts import JobSpec, Restart
 from meshnode.jobs.terms import checked_prices
 from meshnode.models.limits.run_budget import budget_limit
+from meshnode.shipping.active_environment import find_environment, shell_interpreters
 from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
-from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, read_variables
+from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, is_model_key, is_secret, read_variables
+from meshnode.shipping.imports import Imports, Need, find_imports
 from meshnode.shipping.project import Project, scan_project
 from meshnode.shipping.saved_results import result_filter
-from meshnode.shipping.secret_files import TEMPLATES
+from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 ECONOMY_FOR_S = 8 * 3600.0
@@ -135,9 +141,10 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if invalid := [one for one in self.direct if not _HOST.fullmatch(one)]:
             raise InvalidInput(f"{invalid[0]!r} is not a server for --direct; give HOST or HOST:PORT, without a path")
         KeptFiles(self.keep)
-        self._check_arguments()
+        self.check_arguments()
 
-    def _check_arguments(self) -> None:
+    def check_arguments(self) -> None:
+        """Check only the command and the variables."""
         variables = self.env | self.secrets
         if invalid := [name for name in variables if not _VARIABLE.fullmatch(name)]:
             raise InvalidInput(f"{invalid[0].partition('=')[0]!r} cannot name a variable; use letters, digits and '_'")
@@ -157,11 +164,16 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 @dataclass(frozen=True)
 class Package:
-    """A checked request, the folder that has its files, and the paths there that are not shipped."""
+    """A checked request, the folder that has its files, and the paths there that are not shipped.
+
+    passed, withheld: the exported variables that the project names, which the job gets or does not get.
+    """
 
     request: JobRequest
     folder: Path
     excluded: list[str]
+    passed: Sequence[str] = ()
+    withheld: Sequence[str] = ()
 
     def dotenv_variables(self) -> dict[str, str]:
         """Return the variables of the project's `.env` files. The file that `load_dotenv()` finds takes precedence."""
@@ -181,12 +193,14 @@ def package(
     *,
     settings: Collection[str] = (),
     out: Path | None = None,
+    python: str | None = sys.executable,
 ) -> Package:
     """Find the files of a command. Blocks. Raises InvalidInput or TooLarge.
 
     folder: the one to ship and run in; by default the current one, or the script's own if it lies elsewhere.
     known: this host's secrets; no file that holds one is shipped. settings: the names of secrets, such as a
     model's name in an `--env-file`, whose values other files may contain. out: the folder for the job's results.
+    python: the submitter's interpreter; None for that of this shell.
     """
     words = list(command)
     if len(words) > 1 and _PYTHON.fullmatch(words[0]) and words[1].endswith(".py"):
@@ -214,7 +228,49 @@ def package(
     request.check()
     if words[0].startswith("./") and all(one.path != words[0][2:] for one in project.files):
         raise InvalidInput(f"{words[0]} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
-    return Package(request, root, excluded)
+    imports = find_imports(root, words, {one.path for one in project.files})
+    _check_imports(imports, project, excluded)
+    if request.script or words[0].startswith("./") or shutil.which(words[0]):  # otherwise only its host has the program
+        interpreters = [python] if python else shell_interpreters(root, is_script=request.script is not None)
+        project = msgspec.structs.replace(project, environment=find_environment(interpreters, root, words[0], imports))
+    return _with_variables(Package(msgspec.structs.replace(request, project=project), root, excluded), known)
+
+
+def _check_imports(imports: Imports, project: Project, excluded: Sequence[str]) -> None:
+    """Raise InvalidInput if the command needs a module of the project that is not shipped."""
+    folders = tuple(one for one in excluded if one.endswith("/"))
+    for path, need in imports.files.items():
+        advice = f"to send it anyway, add !{path} to {IGNORE_FILE}"
+        if path in project.withheld_files:
+            raise InvalidInput(
+                f"the job imports {path}, which is withheld because it seems to hold a secret; "
+                f"read that from a variable and use --secret, or {advice}"
+            )
+        is_ignored = path in excluded or path.startswith(folders)
+        if is_ignored and need is Need.CERTAIN and not path.endswith("version.py"):  # which a build writes
+            ignored = next((one for one in folders if path.startswith(one)), path)
+            raise InvalidInput(f"the job imports {path}, which is ignored; add !{ignored} to {IGNORE_FILE}")
+
+
+def _with_variables(packed: Package, known: ConfiguredSecrets) -> Package:
+    """Add the exported settings that the project names, and the names under which it expects a model's key."""
+    request, project, detector = packed.request, packed.request.project, SecretDetector(known)
+    given, bases = request.env | request.secrets, {name for one in VENDORS.values() for name in one.base_variables}
+    named = named_variables(packed.folder, (one.path for one in project.files), request.command)
+    passed = {
+        name: value
+        for name, value in named.items()
+        if not (name in given or name in bases or is_secret(name, value) or detector.holds_secret(os.fsencode(value)))
+    }
+    withheld, values = (
+        [name for name in named if name not in given | passed],
+        {**packed.dotenv_variables(), **os.environ},
+    )
+    keys = {name for name in (*project.withheld, *withheld) if is_model_key(name, values.get(name, ""), values)}
+    project = msgspec.structs.replace(project, key_names=sorted(keys - given.keys()))
+    request = msgspec.structs.replace(request, env=passed | request.env, project=project)
+    request.check_arguments()
+    return Package(request, packed.folder, packed.excluded, list(passed), withheld)
 
 
 def _as_in_job(path: str, root: Path) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 
 import msgspec
 from msgspec.structs import replace
@@ -22,13 +22,15 @@ from meshnode.recovery import Reason
 from meshnode.shipping.bundle import File
 
 RETAIN_DAYS = 7
+#: The endings of the files beside an SQLite or DuckDB database, which corrupt any other version of it.
+JOURNALS = ("-wal", "-shm", "-journal", ".wal")
 
 
 class StoredFile(msgspec.Struct, array_like=True, frozen=True):
     """A result file.
 
     path: relative to the workspace. attempt: the latest one that had it. offset: of its content in the first part.
-    is_partial: the script was still writing it.
+    is_partial: the script was still writing it. modified_ns: 0 if unknown.
     """
 
     path: str
@@ -39,6 +41,7 @@ class StoredFile(msgspec.Struct, array_like=True, frozen=True):
     parts: tuple[int, ...] = ()
     offset: int = 0
     is_partial: bool = False
+    modified_ns: int = 0
 
     @property
     def name(self) -> str:
@@ -109,6 +112,12 @@ async def load_results(read: Read, attempt: int) -> ResultList:
         files[path] = StoredFile(path, one.size, one.digest, one.executable, attempt, numbers, start % CHUNK_BYTES)
         start += one.size
     return replace(results, files=sorted(files.values(), key=lambda one: one.name))
+
+
+def without_stale_journals(files: Collection[StoredFile]) -> list[StoredFile]:
+    """Return the files, except for the journals of a database that a later attempt has written."""
+    attempts = {one.path: one.attempt for one in files}
+    return [one for one in files if all(attempts.get(one.path.removesuffix(end), 0) <= one.attempt for end in JOURNALS)]
 
 
 async def read_contents(read: Read, files: Iterable[StoredFile]) -> AsyncIterator[bytes]:

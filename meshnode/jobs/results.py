@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from meshnode.detached.chunks import read_in_thread
 from meshnode.errors import StorageError
 from meshnode.jobs.changes import Scanner, Snapshot, Stamp, folders_of, within_limits
-from meshnode.jobs.result_list import StoredFile, UnstoredFiles
+from meshnode.jobs.result_list import StoredFile, UnstoredFiles, without_stale_journals
 from meshnode.jobs.result_parts import ResultParts
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.workspace import Workspace
@@ -128,7 +128,14 @@ class AttemptResults:
                 return False
             known[seen.digest] = same
         is_executable, attempt = bool(seen.stamp.mode & stat.S_IXUSR), self._report.attempt
-        self._files[path] = replace(same, path=path, executable=is_executable, attempt=attempt, is_partial=is_partial)
+        self._files[path] = replace(
+            same,
+            path=path,
+            executable=is_executable,
+            attempt=attempt,
+            is_partial=is_partial,
+            modified_ns=seen.stamp.modified_ns,
+        )
         if seen.is_reliable and not is_partial:
             self._current[path] = seen.stamp
         return True
@@ -177,7 +184,7 @@ class AttemptResults:
         needed = [one for one in reports if one.count or not (one.is_final or self._has_succeeded)]
         if self._has_succeeded and not self._report.is_final and not self._report.count:
             needed.append(self._report)
-        await self._stored.commit(self._files.values(), needed[-MAX_REPORTS:])
+        await self._stored.commit(without_stale_journals(self._files.values()), needed[-MAX_REPORTS:])
 
 
 def _being_written(root: Path) -> set[str]:

@@ -26,7 +26,10 @@ from pathlib import Path
 
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.text.redaction import url_secrets
+from meshnode.errors import StorageError
+from meshnode.jobs.downloads import LOCATION_VARIABLES
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
+from meshnode.shipping.overlay import Environment
 
 STARTUP = Path(__file__).with_name("startup")
 JOB_VARIABLE = "_MESHNODE_JOB"
@@ -207,6 +210,23 @@ def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the part of a node's environment that a job gets."""
     given = {name: environment[name] for name in HOST_VARIABLES if name in environment}
     return {name: value for name, value in given.items() if not url_secrets(value)}
+
+
+def home_variables() -> dict[str, str]:
+    """Return the variables by which a job finds this user's own files."""
+    return {name: os.environ[name] for name in ("HOME", *LOCATION_VARIABLES) if name in os.environ}
+
+
+def install_hooks(environment: Environment, variables: Mapping[str, str], project: Path) -> dict[str, str]:
+    """Make a job's interpreter load its hooks, and return the variables that do so for others. Raises StorageError."""
+    try:
+        environment.run_at_startup(
+            STARTUP, {name: variables[name] for name in variables if name.startswith(JOB_VARIABLE)}
+        )
+    except OSError as error:
+        raise StorageError(f"cannot write the job's files: {error.strerror}") from None
+    own = (project / one for one in variables.get("PYTHONPATH", "").split(os.pathsep) if one)
+    return {**variables, "PYTHONPATH": os.pathsep.join(map(str, (STARTUP, *own)))}
 
 
 def _parent_for(jobs: Path) -> Path:

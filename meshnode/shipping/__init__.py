@@ -9,6 +9,8 @@
     project_cache       checkouts and environments of projects
     disk_cache          directories by name, with locks and a bound on their size
     requirements        finds the packages that a project asks for
+    imports             follows a command's imports through its project
+    active_environment  the submitter's interpreter and packages
     package_files       translates the package lists of Poetry, Pipenv and conda
     versions            the installed versions, for a job's later attempts
     installer           builds an environment with uv

@@ -102,6 +102,7 @@ class Layout:
     links: dict[str, str] = field(default_factory=dict)
     outer_dotenv: bytes = b""
     withheld: list[str] = field(default_factory=list)
+    withheld_files: list[str] = field(default_factory=list)
 
 
 def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list[File], list[str]]:
@@ -160,6 +161,7 @@ def collect(
         files = sorted(
             [*files, *_dotenv_files(root, files, rules, detector, layout)], key=lambda one: one.path.split("/")
         )
+        layout.withheld_files = [path for path in withheld if not path_error(path)]
         layout.links = {path: target for path, target in layout.links.items() if path not in withheld}
     if files or not may_be_empty:
         check(files, max_files, max_bytes)

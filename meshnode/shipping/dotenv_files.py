@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path, PurePath
 
 from dotenv import dotenv_values
@@ -26,6 +26,8 @@ _IDENTIFIER_NAME = re.compile(r"(?i)model|deployment|revision|commit|version|bas
 _PLACEHOLDER = re.compile(r"(?i)|true|false|none|empty|dummy|local|ollama|lm-studio|not[-_ ]needed|n/?a|[01]")
 _RANDOM = re.compile(r"(?<![A-Za-z\d])(?=[A-Za-z]*\d)(?=\d*[A-Za-z])[A-Za-z\d]{20,}")
 _EMBEDDED = re.compile(r"""(?i)(pwd|password|secret|(account|access|api)_?key|token)(=|["'] ?:)""")
+_MODEL_KEY = re.compile(r"sk-(?!lf-)|gsk_|xai-")  # "sk-lf-" is Langfuse's
+_MODEL_KEY_NAME = re.compile(r"(?i)(open_?(ai|router)|anthropic|claude|gemini|genai|gpt|llm|model|embed).*(key|token)")
 
 
 def is_dotenv(path: str) -> bool:
@@ -97,6 +99,14 @@ def is_secret(name: str, value: str) -> bool:
         or Redaction().data(value) != value
         or (_RANDOM.search(value) and not _IDENTIFIER_NAME.search(name))
     )
+
+
+def is_model_key(name: str, value: str, variables: Mapping[str, str]) -> bool:
+    """Whether a secret is a model vendor's key under a name of the project's own. variables: all that are set."""
+    usual = {one: variables.get(one) for vendor in VENDORS.values() for one in vendor.key_variables}
+    is_key = _MODEL_KEY.match(value) or _MODEL_KEY_NAME.search(name) or value in usual.values()
+    is_google = value.startswith("AIza") and not re.search(r"(?i)search|cse|maps|youtube|firebase", name)
+    return bool(value and (is_key or is_google)) and name not in usual and "AZURE" not in name
 
 
 def _parse(file: Path) -> list[Binding]:

@@ -10,12 +10,14 @@ import asyncio
 import contextlib
 import importlib.metadata
 import os
+import re
 import shutil
 import signal
 import sys
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 from uv import find_uv_bin
@@ -25,7 +27,7 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import AppError
 from meshnode.shipping.disk_cache import run_to_completion
 from meshnode.shipping.installer_settings import installer_settings
-from meshnode.shipping.overlay import VENV, detach_from_checkout
+from meshnode.shipping.overlay import VENV, copy_active_environment, detach_from_checkout
 from meshnode.shipping.requirements import Requirements
 
 _MESSAGE_CHARACTERS = 2_000
@@ -41,12 +43,14 @@ async def install(needs: Requirements, entry: Path, downloads: Path, on_output: 
     variables["UV_LINK_MODE"] = "copy"  # NLTK, and so LlamaIndex, refuses to read a file that has several hard links
     uv = _Uv(needs.base, entry, variables | {"UV_CACHE_DIR": str(downloads), "NO_COLOR": "1"}, on_output)
     await uv.run("venv", "--quiet", "--no-project", "--python", needs.python, str(entry / VENV))
+    if is_copy := needs.python == needs.active_python:
+        await run_to_completion(lambda: copy_active_environment(entry, needs))
     overrides = entry / "overrides.txt"
     extras = f"[{','.join(sorted(needs.meshnode_extras))}]" if needs.meshnode_extras else ""
     wheel = _write_meshnode_wheel(entry, with_dependencies=needs.python != sys.executable)
     overrides.write_text(f"meshnode{extras} @ {wheel.as_uri()}\n")
     python = ["--python", str(entry / VENV / "bin/python")]
-    arguments = [*needs.arguments, *needs.extra]
+    arguments = list(needs.arguments)
     if needs.is_locked:
         # Exported rather than synced, because the lock's URLs would bypass the host's index.
         pins = str(entry / "locked.txt")
@@ -54,17 +58,50 @@ async def install(needs: Requirements, entry: Path, downloads: Path, on_output: 
         arguments += ["-r", pins, "--no-sources"]
     # uv splits these options at spaces, which a URL does not have.
     flags += ["--overrides", overrides.as_uri(), "--build-constraints", overrides.as_uri()]
-    for option, lines in (("--requirements", needs.listed), ("--constraints", needs.constraints)):
-        if lines:
-            (file := entry / f"{option[2:]}.txt").write_text("\n".join(lines))
-            arguments += [option, file.as_uri() if option == "--constraints" else str(file)]
+    if listed := [*needs.listed, *needs.extra]:
+        arguments += ["-r", str(uv.write("requirements", listed))]
+    if needs.constraints:
+        arguments += ["--constraints", uv.write("constraints", needs.constraints).as_uri()]
     before = _artifacts(needs.base)
     try:
-        await uv.run("pip", "install", *python, *flags, *arguments)
+        is_done = not is_copy and await _install_active_versions(uv, needs, [*python, *flags], arguments)
+        if arguments and not is_done:  # uv leaves the copied packages that satisfy the requirements
+            await uv.run("pip", "install", *python, *flags, *arguments)
     finally:
         for artifact in _artifacts(needs.base) - before:
             shutil.rmtree(artifact, ignore_errors=True)
     await run_to_completion(lambda: detach_from_checkout(entry, needs.folder))
+
+
+async def _install_active_versions(uv: _Uv, needs: Requirements, flags: list[str], arguments: list[str]) -> bool:
+    """Install the requirements with the submitter's versions where they fit. Return False if nothing was installed."""
+    if needs.active is None or needs.is_locked or not (pins := needs.active.pins()):
+        return False
+    if not needs.is_declared:
+        with contextlib.suppress(AppError):  # one of them may not exist for this platform
+            file = uv.write("active", pins.values())  # overrides too, since pip tolerates conflicts
+            await uv.run("pip", "install", *flags, *arguments, "-r", str(file), "--overrides", file.as_uri())
+            return True
+    urls = needs.active.urls
+    imported = [pins[name] if name in urls else name for name in needs.active.imported if name in pins]
+    for added in (imported, []) if imported and needs.is_declared else (imported,):
+        # uv prefers the versions in its output file, and changes only those that conflict or are unavailable.
+        output = uv.write("preferred", (pin for name, pin in pins.items() if name not in urls))
+        wanted = [*arguments, "-r", str(uv.write("imported", added))]
+        editable = str(uv.write("editable", ["-e ."]))
+        sources = [
+            editable if before == "-e" else one for before, one in pairwise(["", *wanted]) if one not in ("-r", "-e")
+        ]
+        try:
+            await uv.run("pip", "compile", "--quiet", *flags, *sources, "--output-file", str(output))
+            resolved = uv.write("resolved", re.findall(r"(?m)^[\w.-]+==\S+", output.read_text()))
+            await uv.run("pip", "install", *flags, *wanted, "--constraints", resolved.as_uri())
+        except AppError:
+            if not needs.is_declared:
+                raise
+        else:
+            return True
+    return False
 
 
 @dataclass
@@ -73,6 +110,10 @@ class _Uv:
     target: Path
     variables: dict[str, str]
     on_output: Callable[[bytes], None]
+
+    def write(self, name: str, lines: Iterable[str]) -> Path:
+        (file := self.target / f"{name}.txt").write_text("\n".join(lines))
+        return file
 
     async def run(self, *arguments: str) -> None:
         process = await asyncio.create_subprocess_exec(

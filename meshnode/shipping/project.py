@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.errors import InvalidInput, TooLarge
+from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.bundle import File, check, check_path, digest_of
 from meshnode.shipping.collect_files import CHUNK_BYTES, Layout, collect, read_chunks
 
@@ -23,6 +25,8 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
 
     folders: those to create even if they get no file. links: the target of each, relative to the project.
     outer_dotenv: the settings of a `.env` above the folder. withheld: the variables removed from `.env` files.
+    withheld_files: those that hold secrets. modified_ns: the modification times of files and folders.
+    For a job: environment: its submitter's. key_names: the withheld variables that held a model vendor's key.
     """
 
     files: list[File]
@@ -30,6 +34,10 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
     links: dict[str, str] = {}
     outer_dotenv: bytes = b""
     withheld: list[str] = []
+    withheld_files: list[str] = []
+    modified_ns: dict[str, int] = {}
+    environment: ActiveEnvironment | None = None
+    key_names: list[str] = []
 
     @property
     def digest(self) -> str:
@@ -47,7 +55,12 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
             check(self.files, MAX_PROJECT_FILES, MAX_PROJECT_BYTES)
         if len(self.folders) + len(self.links) > MAX_PROJECT_FILES:
             raise TooLarge(f"a project may have {MAX_PROJECT_FILES:,} empty folders and links; see .meshnodeignore")
-        for path in (*self.folders, *self.links, *(target for target in self.links.values() if target != ".")):
+        for path in (
+            *self.folders,
+            *self.links,
+            *self.modified_ns,
+            *(target for target in self.links.values() if target != "."),
+        ):
             check_path(path)
         if any(one.size < 0 for one in self.files):
             raise InvalidInput("a file of the project has a negative size")
@@ -71,7 +84,12 @@ def scan_project(
     )
     implied = {path.rpartition("/")[0] for path in (*(one.path for one in files), *layout.folders)}
     folders = [path for path in layout.folders if path not in implied]
-    return Project(files, folders, layout.links, layout.outer_dotenv, layout.withheld), excluded
+    times = {}
+    for path in (*(one.path for one in files), *layout.folders):
+        with suppress(OSError):
+            times[path] = (folder / path).stat().st_mtime_ns
+    project = Project(files, folders, layout.links, layout.outer_dotenv, layout.withheld, layout.withheld_files, times)
+    return project, excluded
 
 
 def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
@@ -11,13 +12,14 @@ from functools import partial
 from pathlib import Path
 
 from meshnode.errors import AppError, InvalidInput, MeshError
+from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.disk_cache import DiskCache, run_to_completion
 from meshnode.shipping.installer import install
-from meshnode.shipping.overlay import Environment, create_overlay, node_environment, packages_of
+from meshnode.shipping.overlay import Environment, create_overlay, packages_of, site_folders
 from meshnode.shipping.project import Project
 from meshnode.shipping.requirements import Requirements, find_requirements
-from meshnode.shipping.verified_files import write_verified
-from meshnode.shipping.versions import Versions
+from meshnode.shipping.verified_files import set_modified, write_verified
+from meshnode.shipping.versions import Versions, distributions
 
 __all__ = ["MAX_CACHE_BYTES", "Environment", "ProjectCache"]
 
@@ -67,7 +69,7 @@ class ProjectCache:
                 async with self._cache.entry(name, fetch) as entry:
                     damaged = await run_to_completion(partial(_unpack, project, entry / _CONTENT, target))
                     if damaged is None:
-                        return await run_to_completion(partial(_add_folders_and_links, project, target))
+                        return await run_to_completion(partial(_finish_checkout, project, target))
                     self._cache.invalidate(name)
                 if fetched:
                     raise InvalidInput(f"{damaged!r} does not match its digest; send the project again")
@@ -83,25 +85,32 @@ class ProjectCache:
         on_output: Callable[[bytes], None],
         extra: Sequence[str] = (),
         earlier: Versions | None = None,
+        active: ActiveEnvironment | None = None,
     ) -> AsyncIterator[Environment]:
         """Provide the environment of a checkout for the duration of the context.
 
         script: the path in `folder` whose inline metadata takes precedence. on_output: receives uv's output.
         extra: requirements beyond the project's own. earlier: versions to install again, unless the requirements have
-        changed. Raises AppError if they cannot be read or installed, and MeshError on a disk error.
+        changed. active: the submitter's environment.
+
+        Raises AppError if they cannot be read or installed, and MeshError on a disk error.
         """
         async with contextlib.AsyncExitStack() as stack:
             try:
-                needs = await run_to_completion(partial(find_requirements, folder, script, extra))
-                base, environment = None, node_environment()
-                if needs.is_declared or needs.extra:
+                needs = await run_to_completion(partial(find_requirements, folder, script, extra, active))
+                base = None
+                if needs.is_declared or needs.extra or needs.active:
                     needs, base = await self._enter_packages(stack, needs, earlier, on_output)
-                if needs.is_declared or extra:
-                    private = await stack.enter_async_context(self.temporary_folder())
-                    environment = await run_to_completion(partial(create_overlay, private, base, needs))
-                    # A library's load_dotenv() searches upwards from its own file, and must not reach the host's.
-                    (self._root / ".env").touch()
-                packages = await run_to_completion(partial(packages_of, base if needs.is_declared else None))
+                private, paths = (
+                    await stack.enter_async_context(self.temporary_folder()),
+                    active.paths if active else [],
+                )
+                environment = await run_to_completion(partial(create_overlay, private, base, needs, paths))
+                # A library's load_dotenv() searches upwards from its own file, and must not reach the host's.
+                (self._root / ".env").touch()
+                source = base if needs.is_declared or needs.active else None
+                packages = await run_to_completion(partial(packages_of, source))
+                shortfall = await run_to_completion(partial(_shortfall, needs, active, source))
             except OSError as error:
                 raise MeshError(f"the environment can't be built in {self._root}: {error.strerror or error}") from None
             versions = Versions(needs.identity, packages)
@@ -109,7 +118,7 @@ class ProjectCache:
                 needs.warnings.append(f"not installed, because pyproject.toml does not require them: {absent}")
             if changed := earlier and versions.differences(earlier):
                 needs.warnings.append(f"this attempt has {changed}; if its requests differ, they are paid for again")
-            yield replace(environment, versions=versions, warnings=needs.warnings)
+            yield replace(environment, versions=versions, warnings=needs.warnings, shortfall=shortfall)
 
     async def _enter_packages(
         self,
@@ -117,22 +126,29 @@ class ProjectCache:
         needs: Requirements,
         earlier: Versions | None,
         on_output: Callable[[bytes], None],
-    ) -> tuple[Requirements, Path]:
+    ) -> tuple[Requirements, Path | None]:
         """Install the closest that this host can get to the preferred Python and the earlier versions."""
         choices = [replace(needs, python=needs.preferred_python), needs] if needs.preferred_python else [needs]
         if earlier is not None and needs.is_declared and earlier.requirements == needs.identity:
-            pins = [*needs.constraints, *(f"{name}=={version}" for name, version in sorted(earlier.packages.items()))]
+            own = needs.active.packages if needs.active else {}  # its user may have changed these on purpose
+            wanted = {name: version for name, version in sorted(earlier.packages.items()) if name not in own}
+            pins = [*needs.constraints, *(f"{name}=={version}" for name, version in wanted.items())]
             cached = await run_to_completion(lambda: [packages_of(self._root / _name_of(one)) for one in choices])
             pinned = zip(choices, cached, strict=True)
-            choices[:0] = [one if has == earlier.packages else replace(one, constraints=pins) for one, has in pinned]
+            choices[:0] = [
+                one if has.items() >= wanted.items() else replace(one, constraints=pins) for one, has in pinned
+            ]
         while True:
             choice = choices.pop(0)
             try:
                 entry = self._cache.entry(_name_of(choice), partial(self._install, choice, on_output))
                 base = await stack.enter_async_context(entry)
             except AppError:
-                if not choices:
+                if choices:
+                    continue
+                if needs.is_declared or needs.active is None or set(needs.extra) - {"meshnode"}:
                     raise
+                return replace(needs, active=None), None  # the node's packages may do; see `_shortfall`
             else:
                 if needs.preferred_python not in ("", choice.python):
                     needs.warnings.append(
@@ -148,11 +164,38 @@ class ProjectCache:
                 await run_to_completion(partial(self._cache.mark_complete, _DOWNLOADS))
 
 
+def _shortfall(needs: Requirements, active: ActiveEnvironment | None, entry: Path | None) -> str:
+    """Describe how an environment differs from the submitter's.
+
+    Raises AppError if that affects a package which the command imports, and the project lists none.
+    """
+    if active is None:
+        return ""
+    has = {name: version.partition("+")[0] for name, (version, _) in distributions(site_folders(entry)).items()}
+    wanted = {name: version.partition("+")[0] for name, version in active.packages.items() if name != "meshnode"}
+    differences = {
+        name: f"{name} {has[name]} instead of {version}" if name in has else f"no {name} {version}"
+        for name, version in wanted.items()
+        if has.get(name) != version and (name in active.imported or not needs.is_declared)
+    }
+    if not needs.is_declared and (needed := [differences[name] for name in active.imported if name in differences]):
+        raise AppError(
+            f"this host cannot reproduce your environment: it gets {', '.join(needed)}; "
+            f"list versions or wheels that it can install in requirements.txt, or add --here"
+        )
+    listed = list(differences.values())
+    if needs.python == sys.executable and active.minor != (own := "{}.{}".format(*sys.version_info)):
+        listed.insert(0, f"Python {own} instead of {active.minor}")
+    more = f" and {len(listed) - 10} more differences" if len(listed) > 10 else ""
+    return f"unlike your environment, the job has {', '.join(listed[:10])}{more}" if listed else ""
+
+
 def _name_of(needs: Requirements) -> str:
     return f"packages-{needs.digest}"
 
 
-def _add_folders_and_links(project: Project, target: Path) -> None:
+def _finish_checkout(project: Project, target: Path) -> None:
+    """Add the folders, the links and the modification times."""
     for folder in project.folders:
         with contextlib.suppress(FileExistsError, NotADirectoryError):  # a file's name, where case is ignored
             (target / folder).mkdir(parents=True, exist_ok=True)
@@ -160,6 +203,8 @@ def _add_folders_and_links(project: Project, target: Path) -> None:
         (link := target / path).parent.mkdir(parents=True, exist_ok=True)
         link.unlink(missing_ok=True)
         link.symlink_to(os.path.relpath(target.resolve() / destination, link.parent.resolve()))
+    for path, modified_ns in project.modified_ns.items():
+        set_modified(target / path, modified_ns)
 
 
 def _unpack(project: Project, content: Path, target: Path) -> str | None:

@@ -27,6 +27,8 @@ from packaging.utils import canonicalize_name
 from meshnode.core.text.text_files import read_leniently
 from meshnode.errors import AppError
 from meshnode.shipping import package_files
+from meshnode.shipping.active_environment import ActiveEnvironment
+from meshnode.shipping.versions import distributions, node_site_folders
 
 _INLINE_METADATA = re.compile(r"(?m)^# /// script$\s((?:^#(?: .*)?$\s)+?)^# ///$")
 _IMPORTS_MESHNODE = re.compile(r"""(?m)(?:^|")\s*(?:import (?:[\w. ]+, *)*|from )meshnode\b""")
@@ -49,6 +51,8 @@ class Requirements:
     beyond the project's own. python: the interpreter, or a version range that the node's does not satisfy.
     preferred_python: a version to use instead if the host can get it. warnings: the pins that are not honored.
     inputs: the digest of everything else that the result depends on, by name.
+    active: the submitter's environment, which decides what the project leaves open; None if the node's serves as it.
+    active_python: the value of `python` with which this machine's copy of it can be used, if there is one.
     """
 
     folder: Path
@@ -63,12 +67,15 @@ class Requirements:
     meshnode_extras: set[str] = field(default_factory=set)
     python: str = sys.executable
     preferred_python: str = ""
+    allowed_pythons: SpecifierSet = field(default_factory=SpecifierSet)
     warnings: list[str] = field(default_factory=list)
     inputs: dict[str, str] = field(default_factory=dict)
+    active: ActiveEnvironment | None = None
+    active_python: str = ""
 
     @property
     def is_declared(self) -> bool:
-        """Whether the project lists its packages. If not, it uses the node's."""
+        """Whether the project lists its packages. If not, it uses its submitter's or the node's."""
         return self.is_locked or bool(self.arguments or self.listed)
 
     @property
@@ -81,12 +88,17 @@ class Requirements:
         """Equal for projects that can share an environment."""
         node = sys.version, os.path.realpath(sys.executable), importlib.metadata.version("meshnode")
         wanted = self.identity, self.listed, self.constraints, self.is_locked, self.extra, self.python
-        return hashlib.sha256(repr((node, wanted)).encode()).hexdigest()[:32]
+        active: object = self.active and (self.active.pins(), self.active.imported)
+        if self.active is not None and self.python == self.active_python:
+            active = self.active.packages, self.active.prefix, self.active.installed_ns, self.active.project
+        return hashlib.sha256(repr((node, wanted, active)).encode()).hexdigest()[:32]
 
 
-def find_requirements(folder: Path, script: str | None, extra: Sequence[str] = ()) -> Requirements:
+def find_requirements(
+    folder: Path, script: str | None, extra: Sequence[str] = (), active: ActiveEnvironment | None = None
+) -> Requirements:
     """Read a project's requirements. Raises AppError if they are malformed."""
-    needs = Requirements(folder.resolve(), folder.resolve(), extra=list(extra))
+    needs = Requirements(folder.resolve(), folder.resolve(), extra=list(extra), active=active)
     source = _text(needs.folder / script) if script and script.endswith((".py", ".ipynb")) else ""
     try:
         if script and (block := _INLINE_METADATA.search(source)):
@@ -100,13 +112,43 @@ def find_requirements(folder: Path, script: str | None, extra: Sequence[str] = (
                     break
             _add_python_version(needs, [*inner, needs.folder])
             _warn_of_unused_files(needs, [needs.folder, *inner])
+        if active is not None:
+            _add_active_environment(needs, active)
     except (AttributeError, TypeError, KeyError, ValueError) as error:
         raise AppError(f"the project's requirements are malformed: {error}; check them with `uv run`") from None
-    if not needs.is_declared:
+    if not needs.is_declared and needs.active is None:
         needs.extra = [] if all(map(_is_installed, extra)) else needs.extra
     elif _IMPORTS_MESHNODE.search(source) and "meshnode" not in needs.extra:
         needs.extra.append("meshnode")
     return needs
+
+
+def _add_active_environment(needs: Requirements, active: ActiveEnvironment) -> None:
+    """Use the submitter's Python unless the project names another, and choose the source of its packages."""
+    is_here, is_same_python = active.is_here(), active.minor == platform.python_version().rpartition(".")[0]
+    sites = node_site_folders()
+    own = {name: version for name, (version, _) in distributions(sites).items()}
+    is_covered = all(own.get(name) == version for name, version in active.packages.items() if name != "meshnode")
+    is_own = is_covered and (not is_here or any(Path(one) in sites for one in active.sites[-1:]))
+    if is_own and is_same_python and not (needs.is_declared or needs.preferred_python):
+        needs.active = None
+        return
+    if "meshnode" not in needs.extra and "meshnode" in (
+        *active.imported,
+        *(() if needs.is_declared else active.packages),
+    ):
+        needs.extra.append("meshnode")
+    allowed = needs.allowed_pythons & (">=3.11" if "meshnode" in needs.extra else ">=3.8")
+    if not allowed.contains(active.python):
+        needs.warnings.append(f"your Python {active.minor} is not used, because the job needs {allowed}")
+        return
+    is_virtual = os.path.exists(f"{active.prefix}/pyvenv.cfg")
+    if is_same_python and needs.python == sys.executable and (is_virtual or needs.is_declared or not is_here):
+        python = sys.executable
+    else:
+        python = needs.preferred_python = active.interpreter if is_here else active.minor
+    if is_here and not (needs.is_declared and (is_own or not is_virtual)):
+        needs.active_python = python
 
 
 def _add_script(needs: Requirements, script: str, metadata: str) -> None:
@@ -225,12 +267,15 @@ def _add_python_version(needs: Requirements, folders: list[Path]) -> None:
     """Prefer the minor version of Python that the project was written with."""
     named = next(filter(None, (_text(folder / ".python-version") for folder in folders)), needs.preferred_python)
     match, needs.preferred_python = re.search(r"(?m)^[^#\n]*?(3\.(\d+))", named), ""
+    if match is not None:
+        needs.allowed_pythons &= f"=={match[1]}.*"
     if match is None or int(match[2]) == sys.version_info.minor:
         return
-    if needs.is_declared and int(match[2]) >= (11 if "meshnode" in needs.extra else 8):
+    has_packages = needs.is_declared or needs.active is not None
+    if has_packages and int(match[2]) >= (11 if "meshnode" in needs.extra else 8):
         needs.preferred_python = match[1]
     else:
-        why = "is too old" if needs.is_declared else "needs a list of packages, such as requirements.txt"
+        why = "is too old" if has_packages else "needs a list of packages, such as requirements.txt"
         needs.warnings.append(f"the project's Python {match[1]} is not used, because it {why}")
 
 
@@ -246,7 +291,8 @@ def _warn_of_unused_files(needs: Requirements, folders: list[Path]) -> None:
     used = {name.removesuffix(":") for name in needs.inputs if not name.endswith("setup.py")}
     names = {str(file.relative_to(needs.folder)) for file in found if file.name not in _OTHER_LANGUAGES}
     if unused := sorted(names - used):
-        instead = "another file lists the packages" if needs.is_declared else "the host's own packages are used"
+        whose = "the host's" if needs.active is None else "your"
+        instead = "another file lists the packages" if needs.is_declared else f"{whose} own packages are used"
         needs.warnings.append(f"not installed from {', '.join(unused[:10])}: {instead}")
 
 
@@ -344,6 +390,7 @@ def _add_sources(needs: Requirements, settings: dict[str, Any], base: Path) -> N
 
 
 def _add_python(needs: Requirements, versions: str | None) -> None:
+    needs.allowed_pythons &= versions or ""
     if versions and not SpecifierSet(versions).contains(platform.python_version(), prereleases=True):
         needs.python = versions
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from meshnode.core.host.atomic_files import sync_file
@@ -30,3 +32,10 @@ def write_verified(
             file.flush()
             sync_file(file.fileno())
     return not remaining and digest.digest() == entry.digest
+
+
+def set_modified(path: Path, modified_ns: int) -> None:
+    """Set a modification time, if it is known and the file system can store it."""
+    if modified_ns:
+        with suppress(OSError, OverflowError):
+            os.utime(path, ns=(time.time_ns(), modified_ns), follow_symlinks=False)

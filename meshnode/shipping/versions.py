@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import site
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -27,9 +29,21 @@ class Versions(msgspec.Struct, frozen=True):
 
 def installed_packages(site_folders: Iterable[Path]) -> dict[str, str]:
     """Return the versions of the packages that came from an index. The first folder takes precedence."""
-    packages: dict[str, str] = {}
-    for info in (info for folder in site_folders for info in folder.glob("*.dist-info")):
-        name, _, version = info.stem.rpartition("-")
-        if not (info / "direct_url.json").exists():
-            packages.setdefault(canonicalize_name(name), version)
-    return packages
+    found = distributions(site_folders).items()
+    return {name: version for name, (version, info) in found if not (info / "direct_url.json").exists()}
+
+
+def distributions(site_folders: Iterable[Path]) -> dict[str, tuple[str, Path]]:
+    """Return the version and the metadata folder of each installed package. The first folder takes precedence."""
+    found: dict[str, tuple[str, Path]] = {}
+    for info in (info for folder in site_folders for info in sorted(folder.glob("*-info"))):
+        if named := re.fullmatch(r"(\w.*?)-(\d[^-]*)(-py.*)?", info.stem):
+            found.setdefault(canonicalize_name(named[1]), (named[2], info))
+    return found
+
+
+def node_site_folders() -> list[Path]:
+    """Return the folders of the node's own packages."""
+    return [
+        Path(one) for one in (*([site.getusersitepackages()] if site.ENABLE_USER_SITE else []), *site.getsitepackages())
+    ]

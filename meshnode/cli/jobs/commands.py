@@ -173,7 +173,7 @@ def _package(
             problem = f"the variable {unset[0]} is not set; export it first, or add it to .env"
             raise click.BadParameter(problem, param_hint="--secret")
         values |= {name: found[name] for name in missing}
-    return package(command, folder, options | {"secrets": values}, known, settings=settings, out=out)
+    return package(command, folder, options | {"secrets": values}, known, settings=settings, out=out, python=None)
 
 
 def _with_trailing_budget(packed: Package) -> Package:
@@ -200,8 +200,20 @@ def _report(packed: Package, *, shows_log: bool) -> None:
             f"withheld from .env: {', '.join(withheld)}; the mesh's models need no key, "
             f"and --secret NAME or --env-file FILE passes the others"
         )
+    if packed.passed:
+        print_status(f"passed from your environment: {', '.join(packed.passed)}")
+    if packed.withheld:
+        print_status(f"withheld from your environment: {', '.join(packed.withheld)}; --secret NAME passes one")
+    if request.project.key_names:
+        print_status(f"set to the job's key for the mesh's models: {', '.join(request.project.key_names)}")
+    if (active := request.project.environment) is None:
+        print_status("your environment lacks what the command needs, so the project or its host decides the packages")
+    else:
+        print_status(
+            f"Python {active.minor} and the package versions of {active.prefix} apply, unless the project pins others"
+        )
     with suppress(AppError):  # the host reports it
-        for warning in [] if shows_log else find_requirements(packed.folder, request.script).warnings:
+        for warning in [] if shows_log else find_requirements(packed.folder, request.script, active=active).warnings:
             print_status(f"warning: {warning}")
     own = {flag for option in submit.params for flag in option.opts} & {
         "--budget-usd",

@@ -25,6 +25,8 @@ from meshnode.jobs.api import download
 from meshnode.jobs.request import Package
 from meshnode.node import Node
 
+_KEY_FORMATS = {"sk-proj-": "OPENAI_API_KEY", "sk-ant-": "ANTHROPIC_API_KEY"}
+
 
 def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json: bool) -> None:
     """Run a job with the models of the given, local or saved mesh, or else with the user's own provider keys."""
@@ -34,6 +36,10 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
     if not config.seeds:
         own = {**packed.dotenv_variables(), **os.environ}
         keys = {name: own[name] for vendor in VENDORS.values() if (name := vendor.key_variable(own))}
+        for name in packed.request.project.key_names:
+            keys[name] = own[name]
+            if usual := next((one for start, one in _KEY_FORMATS.items() if own[name].startswith(start)), None):
+                keys.setdefault(usual, own[name])
         packed = replace(packed, request=msgspec.structs.replace(packed.request, secrets=keys | packed.request.secrets))
     stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
 

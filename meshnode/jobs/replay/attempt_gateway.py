@@ -70,7 +70,7 @@ class AttemptGateway:
         self._opened_at = time.monotonic()
         self._journal = journal
         self._writer = attempt.writer
-        self._may_skip = attempt.has_kept_files
+        self._may_skip = bool(attempt.checkpoint_at)
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(run=attempt.run_id)
         self._terms = attempt.terms

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from meshnode.errors import MeshError, StorageError
 from meshnode.jobs.attempt import Attempt
 from meshnode.jobs.replay.notes import Notes
-from meshnode.jobs.replay.request_keys import LEGACY_DIGEST_BYTES, lookups_of
+from meshnode.jobs.replay.request_keys import HASH_BYTES, LEGACY_DIGEST_BYTES, lookups_of
 from meshnode.storage.copies import Delta
 from meshnode.storage.runs import Finished, Scored
 
@@ -28,12 +28,14 @@ class Journal:
 
     failures: the number of failed rows by digest. They are never replayed. first_new_index: where this attempt's
     rows begin. has_legacy_rows: some are of release 7b1e5c0. notes: their choices are stored with the next rows.
+    ambiguous: the masked hashes that different recorded requests share.
     """
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self.notes = Notes(attempt)
         self.has_legacy_rows = False
+        self.ambiguous: set[bytes] = set()
         self._unclaimed: set[int] = set()
         self._entries: list[bytes] = []  # lookup and index, sorted; a fifth of the memory of nested dicts
         self._next_index = 0
@@ -51,6 +53,7 @@ class Journal:
 
     async def load(self) -> None:
         """Index the run's rows, and open the notes. Raises StorageError."""
+        requests: dict[bytes, bytes] = {}  # by masked hash
         while page := await self._page(self._next_index):
             self._next_index = page[-1].index + 1
             for row in page:
@@ -60,6 +63,9 @@ class Journal:
                     self._entries += _entries(row.digest, row.index)
                     self._unclaimed.add(row.index)
                     self.has_legacy_rows |= len(row.digest) == LEGACY_DIGEST_BYTES
+                    exact, masked = row.digest[:HASH_BYTES], row.digest[LEGACY_DIGEST_BYTES:]
+                    if masked not in (exact, b"") and requests.setdefault(masked, exact) != exact:
+                        self.ambiguous.add(masked)
         self._entries.sort()
         self.first_new_index = self._next_index
         await self.notes.open(has_legacy_rows=self.has_legacy_rows)

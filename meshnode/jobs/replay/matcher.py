@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from channels.text import readable
 from meshnode.errors import MeshError
+from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.replay import difference
 from meshnode.jobs.replay.journal import Journal
@@ -20,6 +21,7 @@ from meshnode.storage.runs import Finished
 MAX_RECENT = 4096
 MAX_COMPARED = 512  # unused rows among which the nearest is sought
 COMPARED_AT_ONCE = 32
+FILE_CLOCK_S = 0.01  # a file's time lags behind the clock by up to this much
 
 
 class Matcher:
@@ -48,15 +50,12 @@ class Matcher:
         self._claim_s = claim_s
         self._upstreams: dict[str, set[str]] = {}  # by model, as of its first replayed request
         self._recent: dict[bytes, int] = {}  # row indexes, until the client's cache surely has their responses
-        self._has_kept_files = attempt.has_kept_files
-        self._replayed_samples: set[bytes] = set()  # uncached requests that were replayed to a script with kept files
-        self._drawn_anew: set[bytes] = set()  # those that were not, because they had several responses
+        self._checkpoint_at = attempt.checkpoint_at
         self._first_miss: tuple[RequestKey, str] | None = None  # and why a matching row was rejected
 
     async def find(self, key: RequestKey) -> Answer | None:
         """Return a recorded response, with this attempt's own values. Raises MeshError if a row cannot be read."""
         journal, report, rejection = self._journal, self._report, ""
-        report.may_repeat_samples |= key.exact in self._replayed_samples
         while (claimed := await self._claim(key)) is not None:
             index, is_counted = claimed
             row = await journal.read(index)
@@ -67,7 +66,7 @@ class Matcher:
                 body = recording.response.with_values(recording.values, key.values, key.call.body)
             if not recording.is_usable:
                 report.recorded -= is_counted
-            elif is_counted and self._is_one_of_several_samples(key):
+            elif is_counted and self._may_be_in_checkpoint(key, row):
                 pass  # it stays unused, so its replacement counts as possibly paid again
             elif index < journal.first_new_index and (
                 change := await self._change(key.call.model, recording.upstreams)
@@ -80,19 +79,17 @@ class Matcher:
                     report.replayed += 1
                     report.masked += is_masked
                     self.new_in_a_row = 0
-                    if self._has_kept_files and not key.is_cached:
-                        self._replayed_samples.add(key.exact)
                 return recording.answer(body)
             self._recent.pop(key.raw + key.caller, None)
         if self._first_miss is None and report.replayed < report.recorded:
             self._first_miss = key, rejection
         return None
 
-    def _is_one_of_several_samples(self, key: RequestKey) -> bool:
-        """Return whether a script with kept files may have used a claimed row already, and wants a further sample."""
-        if self._has_kept_files and not key.is_cached and any(map(self._journal.has, self._hashes(key))):
-            self._drawn_anew.add(key.exact)
-        return key.exact in self._drawn_anew
+    def _may_be_in_checkpoint(self, key: RequestKey, row: Finished) -> bool:
+        """Return whether a script's kept files may have a row's sample already, so that it wants a further one."""
+        if not self._checkpoint_at or not key.is_sample:
+            return False
+        return (to_stored_row(row).at or 0.0) < self._checkpoint_at + FILE_CLOCK_S
 
     def remember(self, key: RequestKey, index: int) -> None:
         """Give a row to the requests that race for the same entry of the client's cache."""
@@ -111,7 +108,10 @@ class Matcher:
         if self._journal.has_legacy_rows:
             yield from key.legacy
         if key.values and not self._is_exact:
-            yield key.masked
+            # Where only their codes tell requests apart, each code may stand for something that the server looks up.
+            has_code = any(one.kind.startswith("code") for one in key.values)
+            if not (has_code and key.masked in self._journal.ambiguous):
+                yield key.masked
 
     async def _claim(self, key: RequestKey) -> tuple[int, bool] | None:
         """Return the index of a matching row, and whether this is the first use of an earlier attempt's."""

@@ -1,6 +1,7 @@
 """Finds the values in a request that the attempt itself made up: its folders, its random codes and the current time.
 
 A value that merely looks like one of these is data, and masking it would give one request the response to another.
+So would masking part of a link, since the model reads what it points to.
 """
 
 from __future__ import annotations
@@ -34,6 +35,11 @@ _TIMES = re.compile(
     rb"|(?P<epoch>\d{10})(?:\d{3}){0,3}(?:\.\d+)?)(?!\d)"
 )
 _TIME_HINT = re.compile(rb"0000-00-00|0 00:00:00|(?<![0.])0{10}")  # in a body whose digits are all 0
+#: A URL, or a field that refers to a file or to something stored on the server.
+_LINK = re.compile(
+    rb'://[^\s"\\]+|"(?:\w*(?:[uU]r[li]|[pP]ath)|(?:file|vector_store|session|conversation)(?:_id|Id)?|image|video|audio)s?"'
+    rb':(?:"[^"]*|\["[^\]]*)'
+)
 
 
 class OwnValue(NamedTuple):
@@ -46,7 +52,7 @@ class OwnValue(NamedTuple):
 class _Span(NamedTuple):
     start: int
     end: int
-    kind: str | None  # None for a time that is data, no part of which may be masked
+    kind: str | None  # None for a link or a time that is data, no part of which may be masked
 
 
 class OwnValues:
@@ -80,6 +86,7 @@ class OwnValues:
     def mask(self, body: bytes) -> tuple[bytes, list[OwnValue]]:
         """Return a JSON body with placeholders, which no JSON can contain, and the values that they replace."""
         spans = [*self._find_folders(body), *self._find_times(body), *self._find_codes(body)]
+        spans += [_Span(*link.span(), None) for link in _LINK.finditer(body)] if spans else []
         pieces, values, done = [], [], 0
         numbers: dict[bytes, int] = {}
         for start, end, kind in sorted(spans, key=lambda span: (span.start, -span.end, span.kind is None)):

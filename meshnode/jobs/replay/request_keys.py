@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from typing import TypeAlias
 
@@ -16,7 +16,7 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.jobs.replay.own_values import OwnValue
 from meshnode.models.json_bodies import encode
-from meshnode.models.request_types import Call
+from meshnode.models.request_types import INPUT_ONLY, Call
 
 Mask: TypeAlias = Callable[[bytes], tuple[bytes, list[OwnValue]]]
 
@@ -32,19 +32,29 @@ IGNORED_FIELDS = frozenset({
 #: Cache hints among the messages: Anthropic's, OpenAI's and Bedrock's. Quotes within a string are escaped.
 _HINT = rb'(?:"cache_control":\{"type":"ephemeral"|"prompt_cache_breakpoint":\{"mode":"explicit")(?:,"ttl":"\w+")?\}'
 _CACHE_HINTS = re.compile(rb',%b|%b,|,\{"cachePoint":\{"type":"default"(?:,"ttl":"\w+")?\}\}' % (_HINT, _HINT))
+_REPEATABLE = re.compile(rb'"temperature":0(?:\.0)?[,}]|"(?:random_)?seed":\d')
+_MODEL_HEADER = re.compile(r"model|deployment|provider|variant|adapter|guardrail|target|virtual-key|config|beta")
+#: Headers for transport, credentials, tracing and the client's description. Any other may change the answer.
+_NEUTRAL_HEADER = re.compile(
+    r"^(?:accept|content-|host$|cache-control|x-amz-|x-stainless-|x-fern-|x-b3-|x-datadog-|helicone-|anthropic-version)"
+    r"|auth|key|token|secret|signature|digest|cookie|nonce|trace|span|baggage|request|session|id$|date|time|retry"
+    r"|sdk|client|agent|referer|title|organization|project|metadata"
+)
 
 
 class RequestKey:
     """Hashes of a request and of the part of the script that sent it; see `meshnode/jobs/startup`.
 
-    exact: of the fields that can change the answer. is_cached: the client caches the response, so it expects all such
-    requests of this caller to get the same one. The other hashes are computed on demand, since an exact hit needs none.
+    exact: of the fields and headers that can change the answer. is_cached: the client caches the response, so it
+    expects all such requests of this caller to get the same one. The other hashes are computed on demand.
     """
 
     def __init__(self, call: Call, caller: bytes, server: str, mask: Mask) -> None:
         """caller: its `x-meshnode-caller` header, or b"". server: see `Client`. mask: see `OwnValues.mask`."""
         self.call, self.server, self._mask = call, server, mask
         self._target, self._body = f"{call.form} {call.model!r} {server!r} ", essential_body(call.body)
+        if chosen := [pair for pair in call.headers.items() if _may_change_answer(pair[0])]:
+            self._target += f"{sorted(chosen)!a} "
         self.exact = _hash(self._target, self._body)
         self.caller = blake2b(caller, digest_size=8).digest()
         self.is_cached = caller.startswith(CACHED)
@@ -76,6 +86,11 @@ class RequestKey:
         return [_hash(f"{call.form} {is_cached} {call.model!r} ", call.body) for is_cached in flags]
 
     @property
+    def is_sample(self) -> bool:
+        """Whether its sender may expect another response each time."""
+        return not (self.is_cached or self.call.form in INPUT_ONLY or _REPEATABLE.search(self._body))
+
+    @property
     def digest(self) -> bytes:
         """The row's digest."""
         return self.exact + self.caller + self.masked
@@ -97,6 +112,11 @@ def essential_body(body: bytes) -> bytes:
     except UNDECODABLE:
         return body
     return _CACHE_HINTS.sub(b"", body) if b"cache" in body else body
+
+
+@lru_cache(256)
+def _may_change_answer(header: str) -> bool:
+    return bool(_MODEL_HEADER.search(header) or not _NEUTRAL_HEADER.search(header))
 
 
 def _hash(target: str, body: bytes) -> bytes:

@@ -2,20 +2,23 @@
 
     example      the request's JSON
     prediction   {"output": the generated text, "body", "events" or "base64": the response as it was sent}, and where
-                 they apply, "content_type", "masked" (the request's own values), "server", "upstreams" and "unusable"
+                 they apply, "content_type", "headers", "masked" (the request's own values), "server", "upstreams",
+                 "checksum" and "unusable"
     digest       a `RequestKey`
 
-Secrets are replaced by their names, and put back for replay.
+Secrets are replaced by their names, and put back for replay. The checksum shows whether that restores the response.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import msgspec
 
@@ -36,6 +39,8 @@ from meshnode.storage.runs import Finished
 from meshnode.usage import Use
 
 MIN_SECRET_LENGTH = 6
+_PLACEHOLDER = re.compile(r"<(?:escaped )?secret \w+>")
+_USAGE_HEADER = re.compile(r"(?!.*(?:limit|auth|key)).*(?:tokens|token-count|usage|cost|billed|model|compute-|latency)")
 #: The fields that lead to generated text, in a response or a stream event of any format.
 _TEXT_FIELDS = (
     "choices", "message", "delta", "output", "content", "text", "refusal", "tool_calls", "function", "arguments",
@@ -56,10 +61,12 @@ class Recording(NamedTuple):
     server: str
     upstreams: Sequence[str]
     is_usable: bool
+    headers: Mapping[str, str]
 
     def answer(self, body: bytes) -> Answer:
         """Return the response for a client, with this body."""
-        headers = {"x-meshnode-cache": "replay"} | ({"content-type": self.content_type} if self.content_type else {})
+        headers = {**self.headers, "x-meshnode-cache": "replay"}
+        headers |= {"content-type": self.content_type} if self.content_type else {}
         response = Answer(200, body, headers=headers)
         return Answer(200, chunks=response.chunks, headers=headers) if self.is_stream else response
 
@@ -88,8 +95,11 @@ class RowCodec:
         prediction, failure, use = None, None, Use(readable(call.model))
         if response is not None:
             values = [[self.hide(kind), self.hide(text)] for kind, text in key.values]
-            extras = {"masked": values, "server": self.hide(key.server), "upstreams": upstreams}
+            headers = {name: self.hide(value) for name, value in response.headers.items() if _USAGE_HEADER.match(name)}
+            extras = {"masked": values, "headers": headers, "server": self.hide(key.server), "upstreams": upstreams}
             prediction = self._prediction(call, response) | {name: value for name, value in extras.items() if value}
+            if _has_placeholder(prediction):
+                prediction["checksum"] = crc32(response.body or b"")
             if call.form not in UNMETERED and not self._response(prediction).is_usable():
                 prediction["unusable"] = True
             usage = response.usage or Usage()
@@ -122,8 +132,13 @@ class RowCodec:
         response, field = self._response(prediction), prediction.get
         values = [OwnValue(kind, self._reveal(text)) for kind, text in field("masked", ())]
         is_usable = response.is_usable() if len(row.digest) == LEGACY_DIGEST_BYTES else "unusable" not in prediction
+        if _has_placeholder(prediction):  # a secret may have another value by now
+            is_usable &= field("checksum") == crc32(response.body)
+        headers = {name: self._reveal(value) for name, value in field("headers", {}).items()}
         origin = field("server", ""), field("upstreams", ())
-        return Recording(response, field("content_type", ""), "events" in prediction, values, *origin, is_usable)
+        return Recording(
+            response, field("content_type", ""), "events" in prediction, values, *origin, is_usable, headers
+        )
 
     def _response(self, prediction: Mapping[str, Any]) -> RecordedResponse:
         if "base64" in prediction:
@@ -153,6 +168,10 @@ class RowCodec:
         for secret, placeholder in self._placeholders.items():
             text = text.replace(secret, placeholder)
         return text
+
+
+def _has_placeholder(prediction: Mapping[str, Any]) -> bool:
+    return _PLACEHOLDER.search(prediction.get("body") or prediction.get("events", "")) is not None
 
 
 def _output_of(body: bytes, is_stream: bool) -> str:

@@ -67,6 +67,8 @@ def _is_in_to_thread() -> bool:
 
 
 def _submit(submit: Callable[..., Any], pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if isinstance(pool, getattr(sys.modules.get("concurrent.futures.interpreter"), "InterpreterPoolExecutor", ())):
+        return submit(pool, function, *args, **kwargs)  # a closure cannot cross to another interpreter
     number = next(vars(pool).setdefault("_meshnode_calls", itertools.count()))
     # A call may run in a copy of its task's context. It is still a caller of its own, since it has siblings.
     parent, task = current(), None if _is_in_to_thread() else _current.get(None)

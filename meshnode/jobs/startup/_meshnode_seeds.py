@@ -1,6 +1,7 @@
 """Seeds `random` and NumPy from the job's seed.
 
 Every generator and child process gets a seed of its own, so they stay as independent as they are outside a job.
+A seed only takes the place of the system's entropy: a state that the script has set or inherited stays.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from _meshnode_notes import FOLDER, note, recorded  # type: ignore[import-not-fo
 SEED = "_MESHNODE_JOB_SEED"
 PROCESS = "_MESHNODE_JOB_PROCESS"  # this process's path in the job's process tree
 _UNSEEDED = ("tempfile", "multiprocessing")  # they need names that no earlier attempt has used
-_WORKER = re.compile(r"from multiprocessing\.|--multiprocessing-fork|\bloky\.backend")  # named in `_bootstrap`
+_WORKER = re.compile(r"from multiprocessing\.|--multiprocessing-fork|\bloky\.backend")  # renamed in `_bootstrap`
 
 _counters: dict[tuple[str, str], Iterator[int]] = {}
+_seeded: dict[str, object] = {}  # the state in which this process has left each module's global generator
 
 
 def _next_name(kind: str) -> str:
@@ -55,7 +57,9 @@ def _name_process() -> None:
     """
     inherited, command = os.environ.get(PROCESS, ""), " ".join(_command())
     if _WORKER.search(command):
-        return
+        if "resource_tracker" in command:
+            return
+        inherited, command = f"{inherited}#worker", ""
     site = _hash(f"{inherited} {command.replace(os.getcwd(), '').replace(os.environ.get('TMPDIR', ''), '')}")
     numbers = recorded("seed").get(site, [])
     # Release 7b1e5c0 gave them all one seed. With its responses, the first run of each script keeps that seed.
@@ -74,15 +78,22 @@ def _generator(name: str) -> random.Random:
     return random.Random(f"{os.environ.get(SEED)} {name}")
 
 
-def _seed_process() -> None:
-    generator = _generator(os.environ.get(PROCESS, ""))
-    random.seed(generator.getrandbits(128))
-    if "numpy.random" in sys.modules:
-        _seed_numpy(sys.modules["numpy.random"])
+def _state(name: str) -> object:
+    if name == "random":
+        return random.getstate()
+    state = sys.modules[name].get_state(legacy=False)["state"]
+    return bytes(state.get("key", b"")), state.get("pos")
+
+
+def _seed(name: str) -> None:
+    """Seed the global generator of `random` or `numpy.random`."""
+    suffix, bits = ("", 128) if name == "random" else (" numpy", 32)
+    sys.modules[name].seed(_generator(os.environ.get(PROCESS, "") + suffix).getrandbits(bits))
+    _seeded[name] = _state(name)
 
 
 def _seed_numpy(module: Any) -> None:
-    module.seed(_generator(f"{os.environ.get(PROCESS, '')} numpy").getrandbits(32))
+    _seed("numpy.random")
     # The source of entropy for `default_rng()`, `RandomState()` and every other unseeded generator.
     if hasattr(module, "bit_generator"):
         module.bit_generator.randbits = lambda bits: _generator(_next_name("numpy")).getrandbits(bits)
@@ -97,28 +108,36 @@ def _init_random(init: Callable[..., None], generator: random.Random, x: Any = N
 
 
 def _bootstrap(bootstrap: Callable[..., Any], process: Any, *args: Any, **kwargs: Any) -> Any:
-    os.environ[PROCESS] = f"{os.environ.get(PROCESS, '')}>{process._identity}"
-    _seed_process()
+    """Name a worker after its position, since workers start in any order. It has already imported the script."""
+    parent = re.sub(r"#worker[^>]*", "", os.environ.get(PROCESS, ""))
+    os.environ[PROCESS] = f"{parent}>{process._identity}"
+    for name in [name for name, state in _seeded.items() if _state(name) == state]:
+        _seed(name)
     return bootstrap(process, *args, **kwargs)
 
 
 def _popen(init: Callable[..., None], process: Any, *args: Any, **options: Any) -> None:
     environment = os.environ if options.get("env") is None else options["env"]
-    if SEED in environment and len(args) <= 10:  # `env` is the eleventh positional parameter
-        options["env"] = {**environment, PROCESS: _next_name("process")}
+    if len(args) <= 10 and not any(isinstance(name, bytes) for name in environment):  # `env` is the eleventh
+        # The child may be another interpreter, which finds the hooks only through its variables.
+        ours = {name: value for name, value in os.environ.items() if name.startswith("_MESHNODE_JOB")}
+        own = os.fsdecode(environment.get("PYTHONPATH", ""))
+        path = os.pathsep.join(dict.fromkeys([os.path.dirname(__file__), *(own.split(os.pathsep) if own else ())]))
+        options["env"] = {**ours, **environment, "PYTHONPATH": path, PROCESS: _next_name("process")}
     init(process, *args, **options)
 
 
 def _after_fork() -> None:
     os.environ[PROCESS] = _next_name("fork")
-    _seed_process()
+    _seeded.clear()
+    _seed("random")  # Python reseeds only this one
 
 
 def install() -> None:
     """Seed this process, and arrange for the seeds of later generators and processes."""
     with suppress(KeyError, OSError):
         _name_process()
-    _seed_process()
+    _seed("random")
     when_imported("numpy.random", _seed_numpy)
     wrap("random", "Random.__init__", _init_random)
     wrap("multiprocessing.process", "BaseProcess._bootstrap", _bootstrap)

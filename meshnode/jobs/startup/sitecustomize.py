@@ -1,6 +1,6 @@
 """Makes a job's Python processes repeatable and observes DSPy, then runs the `sitecustomize` that this one shadows.
 
-This folder is first on a job's PYTHONPATH. Its modules run in the job's own interpreter, which may be as old as
+This folder is first on a job's `sys.path`. Its modules run in the job's own interpreter, which may be as old as
 Python 3.8 and lack meshnode, so they use only the standard library.
 """
 
