@@ -60,8 +60,8 @@ COMMANDS = {
     "wal": "admin.wal:wal",
 }
 
-#: Names of earlier releases, which no help lists.
-ALIASES = {"page": "dashboard"}
+#: Names of earlier releases and likely guesses, which no help lists.
+ALIASES = {"page": "dashboard", "jobs": "runs"}
 
 #: The commands that `--help` lists, by heading.
 EVERYDAY = {
@@ -100,6 +100,16 @@ class LazyGroup(click.Group):
         module, _, attribute = COMMANDS[cmd_name].partition(":")
         command: click.Command = getattr(import_module(f"meshnode.cli.{module}"), attribute)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Make `jobs` list them, and `jobs submit` and `jobs logs` run those commands."""
+        if args[0] == "jobs" and args[1:2] in (["submit"], ["logs"]):
+            args = args[1:]
+        elif args[0] == "jobs" and (not args[1:] or args[1].startswith("-")):
+            args = ["runs", "list", *args[1:]]
+        return super().resolve_command(ctx, args)
 
     def commands_by_name(self) -> dict[str, click.Command]:
         """Import and return all commands."""

@@ -59,7 +59,7 @@ def message_of(status: RunStatus) -> dict[str, Any]:
         figures.append(f"{status.failed:,} rows failed")
     if status.spent_usd is not None:
         unconfirmed = f" (plus {dollars(status.unconfirmed_usd)} unconfirmed)" if status.unconfirmed_usd else ""
-        figures.append(f"spent {dollars(status.spent_usd)}{unconfirmed}")
+        figures.append(f"spent {'at least ' if status.spend_lacks else ''}{dollars(status.spent_usd)}{unconfirmed}")
     lines = [
         f"meshnode run {title} of {status.program} {headline}" + (f": {status.reason}" if status.reason else ""),
         ", ".join(figures),

@@ -12,6 +12,7 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh
+from meshnode.models.limits.spend_replication import unreachable_sources
 
 POLL_S = 2.0
 UNITS = {"evaluation": "rows", "optimisation": "trials", "selection": "percent"}
@@ -25,6 +26,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     owner, copies: node names. done, total: examples, or the trials of an optimization. score: of the rows so far, or
     of the best trial. failed, failures: failed rows, in total (None if unknown) and by cause.
     spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
+    spend_lacks: the unreachable nodes, whose last records those two may lack.
     progress: the executor's own report; None unless it is running.
     """
 
@@ -51,6 +53,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     failures: dict[str, int] = {}
     waiting_since: float | None = None
     is_stopping: bool = False
+    spend_lacks: list[str] = []
 
     def format_done(self) -> str:
         """Format the amount of finished work."""
@@ -103,6 +106,7 @@ def status_of(
         spent_usd=known.spent_usd if spent is None else spent.usd,
         progress=None if live is None else live.details,
         unconfirmed_usd=None if spent is None else spent.unconfirmed_usd,
+        spend_lacks=unreachable_sources(mesh),
         failed=details.get("failed"),
         failures=details.get("failures", {}),
         waiting_since=(live or known).waiting_since if is_active else None,

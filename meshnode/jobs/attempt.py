@@ -96,7 +96,7 @@ class AttemptProgress(msgspec.Struct):
 
     counts: it was interrupted, or may have been, in a way that counts as a stall unless it got further. cause: of that
     interruption, if known. stalls: the number in a row before this attempt. needs_user: the job has paused, and not
-    at a budget.
+    at a budget. needs_option: resuming alone does not help, and the reason names what does.
     """
 
     requests: int = 0
@@ -108,3 +108,4 @@ class AttemptProgress(msgspec.Struct):
     most_seconds: float = 0.0
     stalls: int = 0
     needs_user: bool = False
+    needs_option: bool = False

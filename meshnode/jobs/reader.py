@@ -44,6 +44,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     files: of all attempts. unstored: the files that are not among them, and where they are.
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
     warning: a reason to doubt its budget or result, if there is one. totals, receipt: of all attempts.
+    needs_option: it has paused until it gets the option that its reason names.
     """
 
     run: str
@@ -58,6 +59,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     warning: str = ""
     totals: JobTotals = msgspec.field(default_factory=JobTotals)
     receipt: Receipt = msgspec.field(default_factory=Receipt)
+    needs_option: bool = False
 
 
 class LogText(msgspec.Struct, frozen=True):
@@ -119,6 +121,7 @@ class JobReader:
             replay=state.replay,
             totals=state.totals,
             receipt=state.receipt,
+            needs_option=state.progress.needs_option,
             files=_describe(results.files),
             unstored=results.unstored,
         )

@@ -39,7 +39,7 @@ ECONOMY_FOR_S = 8 * 3600.0
 _SCRIPTS = (".py", ".ipynb")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _UNDECODED = re.compile(r"[\ud800-\udfff]")  # how Python represents such bytes
-_HOST = re.compile(r"[\w.:-]{1,260}", re.ASCII)
+_HOST = re.compile(r"[\w.:-]{1,260}(/[!-~]{0,2000})?", re.ASCII)
 _PYTHON = re.compile(r"python3?")
 
 
@@ -52,7 +52,7 @@ class JobOptions(TypedDict, total=False):
     timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
     reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
     by: who submitted it; by default, USER@HOST. stdin: the text that the command reads, for example with `input()`.
-    direct: servers, as HOST or HOST:PORT, whose requests bypass the gateway, and so the budget and replay.
+    direct: servers, as HOST[:PORT][/PATH], whose requests bypass the gateway, and so the budget and replay.
     keep: files, folders or patterns that a restarted script gets back.
     exact_replay: replay no response to a request that had another time, random code or job folder.
     economy: claim the vendors' discounts for flex tiers and cached prompts. economy_for_s: the running time after
@@ -138,8 +138,10 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         for name, seconds in (("timeout_s", self.timeout_s), ("economy_for_s", self.economy_for_s)):
             if seconds is not None and not 0 < seconds < math.inf:
                 raise InvalidInput(f"{name} must be a number of seconds above 0, got {seconds}")
-        if invalid := [one for one in self.direct if not _HOST.fullmatch(one)]:
-            raise InvalidInput(f"{invalid[0]!r} is not a server for --direct; give HOST or HOST:PORT, without a path")
+        if invalid := [one for one in self.direct if "://" in one or not _HOST.fullmatch(one)]:
+            raise InvalidInput(
+                f"{invalid[0]!r} is not a server for --direct; give HOST[:PORT][/PATH], without a scheme"
+            )
         KeptFiles(self.keep)
         self.check_arguments()
 

@@ -60,7 +60,7 @@ class JobVerdict:
             state.progress.counts = False
             raise
         except InvalidInput as error:  # a limit cannot be enforced, for example without a price
-            state.progress.counts, state.progress.needs_user = False, True
+            state.progress.counts, state.progress.needs_user, state.progress.needs_option = False, True, True
             raise RunPaused(gateway.hide(str(error))) from None
         except MeshError as error:
             state.progress.cause = gateway.hide(str(error))
@@ -92,7 +92,8 @@ class JobVerdict:
         """Return the job's ending, which is a failure if it sent model requests and none succeeded."""
         self.update(state, 0.0)
         totals = state.totals
-        if totals.succeeded or not totals.failed:
+        has_own_server = self._gateway is not None and self._gateway.checks.has_own_server  # whose successes are unseen
+        if totals.succeeded or not totals.failed or has_own_server:
             return ending
         spent = await spent_on(mesh, run_id)  # includes those of remote programs on hosts that were lost
         if spent is not None and spent.calls > totals.failed:

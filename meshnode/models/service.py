@@ -457,7 +457,9 @@ class Models:
         await self.direct.aclose()
         if self.relay is not None:
             await self.relay.aclose()
-        await asyncio.gather(*retiring, self.limits.abandoned.abort(), return_exceptions=True)
+        await asyncio.gather(
+            *retiring, self.limits.abandoned.abort(), self.limits.background.settle(), return_exceptions=True
+        )
         for endpoint in self._endpoints.values():
             await endpoint.aclose()
         await self._peer_requests.aclose()
@@ -491,6 +493,7 @@ class Models:
                 for endpoint in self._endpoints.values():
                     await endpoint.statistics.idle()
                 await self.limits.abandoned.abort()
+                await self.limits.background.settle()
                 await self.limits.release_leases()
                 await self._spend_copies.push()
         except TimeoutError:

@@ -20,7 +20,7 @@ from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, Unknown
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.jobs.replay.worker_gateway import open_worker_gateway
-from meshnode.jobs.workspace import STARTUP, host_variables
+from meshnode.jobs.workspace import host_variables, install_hooks
 from meshnode.mesh import Mesh
 from meshnode.models.service import Models
 from meshnode.node.code_pools import CodePools, Workers
@@ -133,7 +133,9 @@ class RunWorkers:
                 (project, content), script = await open_shipment(self._mesh, code, caller), code.script
             folder = private / f"project-{project.digest[:12]}"  # workers report the digest in the name
             await cache.checkout(project, content, folder)
-            building = cache.environment(folder, script, on_output=_log_output, extra=["meshnode"])
+            building = cache.environment(
+                folder, script, on_output=_log_output, extra=["meshnode"], active=project.environment
+            )
             environment = await stack.enter_async_context(building)
         except (AppError, InvalidInput, TooLarge) as error:
             raise AppError(str(error)) from None
@@ -142,7 +144,8 @@ class RunWorkers:
         interpreter = Interpreter(environment.python, path=[], inherits=not code.is_job)
         variables |= environment.variables
         if code.is_job:
-            variables["PYTHONPATH"] = os.pathsep.join(filter(None, (str(STARTUP), variables.get("PYTHONPATH"))))
+            keys = dict.fromkeys(project.key_names, variables["OPENAI_API_KEY"])
+            variables = install_hooks(environment, keys | variables, folder)
         host = ProcessHost(code.app, variables, folder=folder, interpreter=interpreter)
         return await self._started(host, stack)
 

@@ -48,6 +48,7 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
             job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream), stop)
             folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
             result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
+            result["unconfirmed_usd"] = spent and spent.unconfirmed_usd
             return result, await download(job, folder), error
 
     result, saved, error = run_on_temporary_node(config, execute)

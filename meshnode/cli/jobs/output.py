@@ -109,8 +109,8 @@ def wait_for_job(
         "failed": f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`",
         "paused": f"continue with `meshnode runs resume {run}`, and --budget-usd for a new total",
     }.get(status["status"], "")
-    outcome = {"status": status["status"], "reason": status["reason"], "spent_usd": status["spent_usd"]}
-    finish_job(result | outcome, saved, advice, as_json=as_json)
+    outcome = {name: status.get(name) for name in ("status", "reason", "spent_usd", "unconfirmed_usd", "spend_lacks")}
+    finish_job(result | outcome, saved, "" if result.get("needs_option") else advice, as_json=as_json)
 
 
 def _wait_until_inactive(run: str, node: MeshConnection) -> Any:
@@ -183,8 +183,8 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         "requests": f"{totals['succeeded']:,} succeeded and {totals['failed']:,} failed in all"
         if totals.get("failed") or totals.get("restarts")
         else None,
-        "held": f"{held_s:,.0f} s, waiting out outages" if (held_s := totals.get("held_s", 0)) >= 1 else None,
-        "spent": None if result["spent_usd"] is None else dollars(result["spent_usd"]),
+        "held": f"{held_s:,.0f} s, waiting for its models" if (held_s := totals.get("held_s", 0)) >= 1 else None,
+        "spent": _spend(result),
         **receipt_pairs(result.get("receipt", {})),
         "paid again": f"up to {dollars(again)}" if (again := totals.get("paid_again_usd")) else None,
     }
@@ -198,6 +198,14 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
             print_status(f"from earlier attempts: {', '.join(earlier[:5])}{', …' if len(earlier) > 5 else ''}")
         if saved is None:
             print_status(f"save them with `meshnode runs wait {result['run']} --out DIR`")
+
+
+def _spend(result: Mapping[str, Any]) -> str | None:
+    spent, unconfirmed, absent = result["spent_usd"], result.get("unconfirmed_usd"), result.get("spend_lacks")
+    amount = dollars(spent or 0.0) + (f" (plus {dollars(unconfirmed)} unconfirmed)" if unconfirmed else "")
+    if absent:
+        return f"at least {amount}; this may lack the last records of {', '.join(absent[:5])}"
+    return None if spent is None else amount
 
 
 class _WaitReasons:

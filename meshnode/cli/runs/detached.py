@@ -125,6 +125,7 @@ def format_run_spend(status: Mapping[str, Any]) -> str | None:
         return None
     return "".join(
         (
+            "at least " if status.get("spend_lacks") else "",
             dollars(spent or 0.0),
             f" (plus {dollars(unconfirmed)} unconfirmed)" if unconfirmed else "",
             f" of {dollars(budget)}" if budget else "",

@@ -4,6 +4,7 @@ listener          the loopback server and its key
 vendor_routes     the variables and URLs by which each vendor's clients arrive
 redirects         where a request goes that the job's hooks have redirected
 named_servers     sends requests to the URLs that a script names
+server_checks     the job's own servers, and requests that a budget cannot price
 ollama_routes     stands in for a local Ollama
 worker_gateway    the same routes for a job's workers on other hosts
 attempt_gateway   the choice between replaying and sending a request

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from channels.text import readable
 from consensus.machines.ledger import NANO
 from meshnode.core.config.vendors import vendor_of
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import Closed, MeshError, StorageError, Unreachable
+from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, ReplayReport, RequestCounts
 from meshnode.jobs.economy.mode import Economy
 from meshnode.jobs.replay.flights import Flight
@@ -26,8 +27,10 @@ from meshnode.jobs.replay.matcher import Matcher
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.sender import Sender
+from meshnode.jobs.replay.server_checks import budget_refusal
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
+from meshnode.models.limits.background_responses import SettleBackground
 from meshnode.models.refused_runs import budget_error_on_hosts
 from meshnode.models.remote_requests import take_remote_counts
 from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
@@ -81,7 +84,8 @@ class AttemptGateway:
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
         economy = Economy(attempt.flex_for_s, attempt.receipt, self._upstreams_of, self._interruption.is_stopping)
         self._sender = Sender(models, variables, self._interruption, self._may_spend, economy)
-        listener = Listener(self._respond, models, variables, self._sender.offered, self._count_failure)
+        listener = Listener(self._respond, models, variables, self._sender.offered, self._refuse, self._count_failure)
+        self.checks, self._has_background = listener.checks, False
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.environment |= economy.environment
         self.report = ReplayReport(recorded=len(journal))
@@ -95,7 +99,8 @@ class AttemptGateway:
             return f"holding its model requests: {self._writer.waiting}"
         for flight in self._flights:
             if flight.failure is not None:
-                return f"waiting out an outage: {self._codec.hide(str(flight.failure))}"
+                cause = "for a valid API key" if flight.is_key_rejected else "out an outage"
+                return f"waiting {cause}: {self._codec.hide(str(flight.failure))}"
         reason = self._sender.wait_reason() if self._flights else None
         return reason and f"waiting: {self._codec.hide(reason)}"
 
@@ -134,6 +139,10 @@ class AttemptGateway:
                 task.cancel()
             await asyncio.gather(*self._flights.values(), return_exceptions=True)
             await self._journal.aclose()
+            if self._has_background:
+                await request_all(
+                    self._mesh, alive_peers(self._mesh), SettleBackground(self._origin.run), timeout_s=FINISH_S
+                )
             await self._sender.aclose()
         if self._interruption.error is None or not self.report.replayed:  # otherwise the rest might still have replayed
             self._check_divergence()
@@ -172,6 +181,14 @@ class AttemptGateway:
                 self._interruption.report(Unreachable(self.waiting or "the script timed out during an outage"))
             raise
 
+    async def _refuse(self, reason: str) -> bool:
+        call = self._terms.apply(Call("", "chat", b"{}", origin=self._origin))
+        if (await budget_refusal(self._models, reason, call)).status >= 400:
+            self._count_failure(error := InvalidInput(reason))
+            self._interruption.report(error)
+            await _hold()
+        return False
+
     def _join(self, key: RequestKey) -> Flight | None:
         """Return the flight of an equal cached request, or one that a client gave up before this retry."""
         flights = self._joinable.get(key.raw, {})
@@ -180,6 +197,7 @@ class AttemptGateway:
 
     def _start(self, call: Call, key: RequestKey) -> Flight:
         flight = Flight()
+        self._has_background |= b'"background"' in call.body
         self._joinable.setdefault(key.raw, {})[flight] = key
         self._flights[flight] = asyncio.create_task(self._fly(call, key, flight))
         return flight

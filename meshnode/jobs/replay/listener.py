@@ -12,7 +12,7 @@ from starlette.types import Receive, Scope, Send
 from meshnode.errors import MeshError, Unreachable
 from meshnode.gateway.api_key import new_key
 from meshnode.gateway.app import MAX_BODY, ModelGateway, Offer, ResponseWriter
-from meshnode.gateway.authentication import GatewayKeys, KeyHolder
+from meshnode.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.gateway.error_formats import error_body
 from meshnode.gateway.http.protocol import client_of
 from meshnode.gateway.http.request_body import receive_body
@@ -21,8 +21,16 @@ from meshnode.jobs.replay import ollama_routes
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.replay.redirects import Redirects, Target
+from meshnode.jobs.replay.server_checks import ServerChecks
 from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
-from meshnode.jobs.startup._meshnode_redirect import RUN_HEADER, TARGET_HEADER, UNREACHABLE_HEADER, is_catalog
+from meshnode.jobs.startup._meshnode_redirect import (
+    CHECK_HEADER,
+    GATEWAY_VARIABLE,
+    RUN_HEADER,
+    TARGET_HEADER,
+    UNREACHABLE_HEADER,
+    is_catalog,
+)
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.json_bodies import encode, fields_of
 from meshnode.models.request_types import Answer, Call, Form, Origin, with_changes
@@ -35,12 +43,14 @@ class Client:
 
     headers: as received, with the labels of `meshnode/jobs/startup`. server: the URL, without credentials, of the
     server that the script has named; empty for a model of the mesh. flight: the one that it waits for.
+    is_routed: it has been passed to `respond`.
     """
 
     headers: Mapping[bytes, bytes]
     route: Route
     server: str = ""
     flight: Flight | None = None
+    is_routed: bool = False
 
 
 _client: ContextVar[Client] = ContextVar("job_client")
@@ -54,6 +64,7 @@ class _JobApp(ModelGateway):
         self._redirects = Redirects(models, address, key)
         self._model_catalog = models.catalog
         self._on_unroutable = listener.on_unroutable
+        self._checks = listener.checks
 
     def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
         route = _client.get().route
@@ -65,10 +76,31 @@ class _JobApp(ModelGateway):
     async def _handle(
         self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: ResponseWriter
     ) -> None:
+        try:
+            await self._route(scope, headers, receive, writer)
+        except MeshError as error:
+            # Clients probe for models and features with GET, and carry on without them.
+            is_probe = scope["method"] in ("GET", "HEAD") and (
+                isinstance(error, CredentialError) or "/model" in scope["path"]
+            )
+            if not (is_probe or _client.get().is_routed):
+                self._on_unroutable(error)
+            raise
+
+    async def _route(
+        self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: ResponseWriter
+    ) -> None:
         if not _client.get().route.is_redirect:  # which takes the attempt's key in the path
             await super()._handle(scope, headers, receive, writer)
             return
-        target, admission = Target.parse(headers.get(TARGET_HEADER.encode(), b"")), self._limiter.admit()
+        target, checks = Target.parse(headers.get(TARGET_HEADER.encode(), b"")), self._checks
+        if question := headers.get(CHECK_HEADER.encode()):
+            holds = await (
+                checks.is_own(target.url) if question == b"own" else checks.may_send(target.url, target.model)
+            )
+            await writer.send_json(200 if holds else 403, b"{}")
+            return
+        admission = self._limiter.admit()
         try:
             body = await receive_body(scope, receive, admission, MAX_BODY)
             try:
@@ -98,6 +130,8 @@ class _JobApp(ModelGateway):
             await writer.relay(await self._models.ask(call), call, connection)
             return
         client.server = target.identity if isinstance(call, NamedCall) else ""
+        if client.server:
+            self._checks.note_model_server(client.server)
         response = await self._models.ask(call)
         try:
             await writer.pass_on(response if client.server else ollama_routes.as_ollama(response), connection)
@@ -110,7 +144,8 @@ class Listener:
     """The ASGI app in front of the ordinary gateway, and the `Models` behind it.
 
     environment: the base URLs and API keys that direct model clients here. They replace variables of the same name.
-    on_unroutable: gets the error of a request that has no server, and so never reaches `respond`.
+    refuse: gets the reason why a request cannot be priced. If a budget applies, it stops the job and returns True.
+    on_unroutable: gets the error of a request that is rejected before it reaches `respond`.
     """
 
     def __init__(
@@ -119,6 +154,7 @@ class Listener:
         models: Models,
         variables: JobVariables,
         offered: Collection[str],
+        refuse: Callable[[str], Awaitable[bool]],
         on_unroutable: Callable[[MeshError], None] = lambda _: None,
     ) -> None:
         self.on_unroutable = on_unroutable
@@ -127,9 +163,10 @@ class Listener:
         key, listener = new_key(), listen("127.0.0.1", 0)
         listener.listen()
         self.server = HttpServer(self, listener)
-        self._app = _JobApp(self, models, self.server.address, key)
         self._routes = VendorRoutes(GatewayAddress.at(self.server.address, key), variables, offered)
         self.environment = self._routes.environment
+        self.checks = ServerChecks(models, variables, self.environment[GATEWAY_VARIABLE], refuse)
+        self._app = _JobApp(self, models, self.server.address, key)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one HTTP request."""
@@ -148,5 +185,6 @@ class Listener:
     def ask(self, call: Call) -> Awaitable[Answer]:
         """Return the response to the current client's request."""
         client = _client.get()
+        client.is_routed = True
         inner_run = client.headers.get(RUN_HEADER.encode(), b"")[:100].decode("latin-1")
         return self._respond(with_changes(call, origin=Origin(trace=call.origin.trace, inner_run=inner_run)), client)

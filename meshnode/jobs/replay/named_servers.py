@@ -30,6 +30,7 @@ from meshnode.models.request_types import Answer, Backend, Call, Usage, UsageDet
 from meshnode.models.responses.other_formats import CountedStream, error_in, payloads_of, usage_of
 from meshnode.models.responses.stream import EventFilter
 from meshnode.models.responses.verdicts import with_verdict
+from meshnode.models.routing.stored_responses import StoredResponseRequest
 from meshnode.models.service import Models
 
 MAX_SERVERS = 256  # combinations of a server and a model, per attempt
@@ -98,7 +99,11 @@ class NamedServers:
         key, parts = (call.origin_url, call.client), urlsplit(call.url)
         if key not in self._pools:
             self._pools[key] = HttpConnectionPool(key[0], {}, connect_timeout_s=CONNECT_TIMEOUT_S, client=call.client)
-        target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+        query = f"?{parts.query}" if parts.query else ""
+        if call.form == "stored_response":
+            path = f"{parts.path.rstrip('/')}/{StoredResponseRequest.of(call).id}"
+            return self._pools[key].forward(path + query, b"", call.headers, method="GET")
+        target = (parts.path or "/") + query
         return self._pools[key].forward(
             target, encode({**call.fields, **changes}) if changes else call.body, call.headers
         )

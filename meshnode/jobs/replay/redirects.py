@@ -28,7 +28,7 @@ from meshnode.models.json_bodies import fields_of, with_fields
 from meshnode.models.request_types import PATHS, Call, with_changes
 from meshnode.models.service import Models
 
-_VENDOR_HOSTS = {
+VENDOR_HOSTS = {
     "api.openai.com": "",
     "api.anthropic.com": "",
     "generativelanguage.googleapis.com": "",
@@ -54,11 +54,15 @@ _NO_KEY = "no-key-was-given-to-this-job"
 
 
 class Target(msgspec.Struct, frozen=True):
-    """The content of `x-meshnode-target`. is_vacant: the URL is on loopback, and nothing listens there."""
+    """The content of `x-meshnode-target`. is_vacant: the URL is on loopback, and nothing listens there.
+
+    model: the one that a checked request names.
+    """
 
     url: str
     is_vacant: bool = False
     client: ClientSettings = ClientSettings()
+    model: str = ""
 
     @classmethod
     def parse(cls, header: bytes) -> Target:
@@ -112,7 +116,7 @@ class Redirects:
         if (request := recognize(target.url, url.path, body)) is None:
             raise InvalidInput("this route takes only model requests; send others to their own server")
         lacks_key = self._key in target.url or any(self._key in value for value in headers.values())
-        if lacks_key and url.scheme == "https" and (prefix := _VENDOR_HOSTS.get(url.netloc)) is not None:
+        if lacks_key and url.scheme == "https" and (prefix := VENDOR_HOSTS.get(url.netloc)) is not None:
             call = _mesh_call(request, prefix + request.model, url.path, headers, body)
         elif is_loopback(url.hostname or "") and (name := self._local_model(target, request.model)) is not None:
             call = _mesh_call(request, name, url.path, headers, body)

@@ -110,6 +110,7 @@ class Sender:
             if remedy is Remedy.STOP:
                 self._interruption.report(error)
                 break
+            flight.is_key_rejected = verdict_of(outcome) is Verdict.KEY_REJECTED
             flight.failure, pause_s = error, backoff_delay(pause_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
             wait_s = max(pause_s, error.retry_after_s if isinstance(call, NamedCall) else 0.0)  # nothing else retries
             with suppress(TimeoutError):

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from meshnode.jobs.replay.listener import Client, Listener
 from meshnode.jobs.replay.named_servers import NamedCall, NamedServers
+from meshnode.jobs.replay.server_checks import budget_refusal
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE
-from meshnode.models.request_types import Answer, Call, with_changes
+from meshnode.models.request_types import Answer, Call, Origin, with_changes
 from meshnode.models.service import Models
 
 
@@ -28,7 +29,12 @@ async def open_worker_gateway(models: Models, run_id: str, variables: JobVariabl
         assert isinstance(call, NamedCall)
         return named_servers.ask(call)
 
-    listener = Listener(respond, models, variables, {offer.model for _, offer in models.offers()})
+    async def refuse(reason: str) -> bool:
+        call = Call("", "chat", b"{}", origin=Origin(run=run_id))
+        call = call if models.job_terms is None else await models.job_terms(call)
+        return (await models.observed(call, budget_refusal(models, reason, call))).status >= 400
+
+    listener = Listener(respond, models, variables, {offer.model for _, offer in models.offers()}, refuse)
     try:
         await listener.server.start()
         # `mesh/` models keep the node's gateway, which attributes each request to its task.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 from typing import NamedTuple
@@ -69,6 +70,13 @@ _COHERE = re.compile(r"https://api\.cohere\.(?:ai|com)/")
 def may_be_model_path(path: str) -> bool:
     """Return whether a POST to this path could be a model request."""
     return any(api.path.search(path) for api in _APIS)
+
+
+@functools.lru_cache(256)
+def base_path(path: str) -> str:
+    """Return a path without the model API's route at its end, and with a final slash."""
+    found = next(filter(None, (api.path.search(path) for api in _APIS)), None)
+    return path[: found.start() if found else None].rstrip("/") + "/"
 
 
 def recognize(url: str, path: str, body: bytes) -> ModelRequest | None:

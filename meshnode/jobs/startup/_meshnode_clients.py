@@ -1,6 +1,6 @@
 """Hooks the usual HTTP clients, so that `_meshnode_redirect` sees their requests.
 
-Each hook is below its client's signing and retries, and above its connections. Other requests pass through unread.
+Each hook is below its client's signing and retries, and above its connections. Other requests pass through unchanged.
 """
 
 from __future__ import annotations
@@ -113,8 +113,8 @@ def _refused(reason: str) -> OSError:
 
 def _is_httpx_candidate(transport: Any, request: Any) -> bool:
     is_local_socket = getattr(getattr(transport, "_pool", None), "_uds", None)
-    return (
-        is_candidate(request.method, str(request.url), request.headers.get("content-type", "")) and not is_local_socket
+    return not is_local_socket and is_candidate(
+        request.method, str(request.url), request.headers.get("content-type", "")
     )
 
 
@@ -171,7 +171,8 @@ async def _aiohttp(send: Callable[..., Any], session: Any, method: str, str_or_u
         "application/json" if is_json else _header(headers, "content-type") or _header(session.headers, "content-type")
     )
     is_form = isinstance(data, (dict, list, tuple, aiohttp.FormData, aiohttp.MultipartWriter))
-    if is_form or not isinstance(session.connector, aiohttp.TCPConnector) or not is_candidate(method, str(url), kind):
+    kind = "multipart/" if is_form else kind
+    if not isinstance(session.connector, aiohttp.TCPConnector) or not is_candidate(method, str(url), kind):
         return await send(session, method, str_or_url, **options)
     if is_json:
         body = _joined(session._json_serialize(options["json"]))

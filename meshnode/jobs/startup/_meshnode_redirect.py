@@ -7,14 +7,17 @@ would have connected, so that the gateway can send it on in the same way.
 from __future__ import annotations
 
 import contextvars
+import errno
+import functools
 import ipaddress
 import json
 import os
 import re
 import socket
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 if __package__:  # the node imports the constants
     from meshnode.jobs.startup._meshnode_apis import may_be_model_path, recognize
@@ -26,6 +29,7 @@ DIRECT_VARIABLE = "_MESHNODE_JOB_DIRECT"
 ECONOMY_VARIABLE = "_MESHNODE_JOB_ECONOMY"
 ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
+CHECK_HEADER = "x-meshnode-check"  # "own" or "send": a question about the target, answered by status 200 or 403
 RUN_HEADER = "x-meshnode-run"
 TIMEOUT_HEADER = "x-meshnode-timeout"  # the seconds after which the client gives up
 STATELESS_HEADER = "x-meshnode-stateless"  # no later request will continue this response by its id
@@ -34,6 +38,7 @@ UNREACHABLE_HEADER = "x-meshnode-unreachable"  # in a response: the client must 
 _OLLAMA_CATALOG = re.compile(r"/api/(?:tags|show|version|ps|pull)$")
 _OLLAMA_PORT = 11434
 _PROBE_S = 0.2
+_VERSIONED = re.compile(r"/v\d")
 
 GATEWAY = os.environ.get(GATEWAY_VARIABLE, "")
 _GATEWAY_ORIGIN = GATEWAY.rpartition("/")[0] + "/"
@@ -41,6 +46,7 @@ _DIRECT = os.environ.get(DIRECT_VARIABLE, "").split()
 #: The base URLs of meshnode's other gateways, which charge the job themselves: a worker's, and a client's own.
 own_gateways = {os.environ.get("_MESHNODE_MODELS_BASE") or _GATEWAY_ORIGIN}
 _listening: set[tuple[str, int]] = set()
+_model_servers: set[str] = set()
 #: The run within the job, such as an evaluation, whose own budget applies to the current request.
 inner_run: contextvars.ContextVar[str] = contextvars.ContextVar("meshnode_inner_run", default="")
 
@@ -61,30 +67,40 @@ def is_loopback(host: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
+def is_this_host(host: str) -> bool:
+    """Return whether a host name is a loopback address or this machine's name."""
+    return is_loopback(host) or host == socket.gethostname().lower()
+
+
 def is_direct(url: str, exempt: Collection[str]) -> bool:
-    """Return whether `--direct` exempts a URL's server: by its name, a parent domain, or its name and port."""
+    """Return whether `--direct` exempts a URL: by its host, a parent domain or its host and port, and any path."""
     parts = urlsplit(url)
     host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
     names = (host, *(("localhost", "127.0.0.1") if is_loopback(host) else ()))
-    return any(
-        one in (name, f"{name}:{port}") or name.endswith(f".{one}") for one in map(str.lower, exempt) for name in names
-    )
+    servers = [
+        one.lower() for one, _, path in (one.partition("/") for one in exempt) if parts.path[1:].startswith(path)
+    ]
+    return any(one in (name, f"{name}:{port}") or name.endswith(f".{one}") for one in servers for name in names)
 
 
 def is_candidate(method: str, url: str, content_type: str) -> bool:
-    """Return whether `redirect` must see a request, which needs its whole body."""
-    if not GATEWAY or not url.startswith(("http://", "https://")) or content_type.startswith("multipart/"):
+    """Return whether `redirect` must see a request, which needs its whole body. Checks any other POST."""
+    if not GATEWAY or not url.startswith(("http://", "https://")):
         return False
+    is_post, is_form = method.upper() == "POST", content_type.startswith("multipart/")
     try:
         if url.startswith(_GATEWAY_ORIGIN):
-            return method.upper() == "POST" and url != f"{GATEWAY}/{ROUTE}"
-        if url.startswith(tuple(own_gateways)):
+            return is_post and not is_form and url != f"{GATEWAY}/{ROUTE}"
+        if url.startswith(tuple(own_gateways)) or is_direct(url, _DIRECT):
             return False
+        if not is_post:
+            return is_catalog(url)
         path = urlsplit(url).path
-        is_model_route = method.upper() == "POST" and may_be_model_path(path)
-        if is_model_route and not path.strip("/"):  # do not read every upload to a root
-            is_model_route = "json" in content_type
-        return (is_model_route or is_catalog(url)) and not is_direct(url, _DIRECT)
+        may_name_model = "json" in content_type and (not path.strip("/") or _VERSIONED.search(path))
+        if not is_form and (may_name_model or (path.strip("/") and may_be_model_path(path)) or is_catalog(url)):
+            return True
+        _check_unknown_post(url, b"")
+        return False
     except ValueError:  # the client reports the invalid URL
         return False
 
@@ -101,14 +117,40 @@ def redirect(url: str, body: bytes, connection: Callable[[], dict[str, Any]], ti
     parts = urlsplit(url)
     is_model = recognize(url, parts.path, body) is not None
     if not (is_model or is_catalog(url)):
+        _check_unknown_post(url, body)
         return None
     host = parts.hostname or ""
     is_vacant = is_loopback(host) and not _is_listening(host, parts.port or (443 if parts.scheme == "https" else 80))
     if not (is_model or is_vacant):
         return None
+    if not is_vacant and is_this_host(host) and _check("own", f"{parts.scheme}://{parts.netloc}"):
+        return None
+    _model_servers.add(parts.netloc)
     target = {"url": url, "is_vacant": is_vacant, "client": connection()}
     headers = {**(labels(body) if is_model else {}), **run, TARGET_HEADER: json.dumps(target)}
     return Redirect(f"{GATEWAY}/{ROUTE}", headers)
+
+
+def _check_unknown_post(url: str, body: bytes) -> None:
+    """Wait for the gateway's permission. If it pauses the job instead, this process is stopped meanwhile."""
+    model = ""
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        model = str(json.loads(body)["model"])[:200] if b'"model"' in body else ""
+    if not _check("send", quote(url.partition("?")[0][:2000], safe=":/@%[]"), model, len(_model_servers)):
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "the job's budget cannot cover this request; see --direct")
+
+
+@functools.lru_cache(1024)
+def _check(question: str, url: str, model: str = "", _known_servers: int = 0) -> bool:
+    """Ask the gateway about a URL; see `server_checks`. A plain socket, because the HTTP clients are hooked."""
+    to, target = urlsplit(GATEWAY), json.dumps({"url": url, "model": model})
+    head = f"GET {to.path}/{ROUTE} HTTP/1.1", f"host: {to.netloc}", f"{CHECK_HEADER}: {question}"
+    with socket.create_connection((to.hostname, to.port or 80), None) as connection, connection.makefile("rb") as reply:
+        connection.sendall("\r\n".join([*head, f"{TARGET_HEADER}: {target}", "connection: close", "", ""]).encode())
+        status = reply.read()[9:12]
+    if status not in (b"200", b"403"):  # which must not be cached
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "the job's gateway could not check this request")
+    return status == b"200"
 
 
 def is_catalog(url: str) -> bool:

@@ -76,12 +76,14 @@ class HttpConnectionPool:
             "POST", self._url_of(path), {**_HEADERS, **_validated(headers)} if headers else _HEADERS, body
         )
 
-    def forward(self, target: str, body: bytes, headers: Mapping[str, str]) -> Awaitable[UpstreamResponse]:
-        """Send another client's POST request, like `post`. target: its exact path and query.
+    def forward(
+        self, target: str, body: bytes, headers: Mapping[str, str], *, method: str = "POST"
+    ) -> Awaitable[UpstreamResponse]:
+        """Send another client's request, like `post`. target: its exact path and query.
 
         Any of its headers may be a credential, so none goes to another origin.
         """
-        return self._request("POST", self.origin + target, _HEADERS, body, _validated(headers))
+        return self._request(method, self.origin + target, _HEADERS, body, _validated(headers))
 
     async def get(self, path: str, headers: Mapping[str, str] | None = None) -> UpstreamResponse:
         """Send a GET request; redirects are not followed. Raises the same errors as `post`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Sequence
 from contextlib import AsyncExitStack, nullcontext
+from functools import partial
 
 import msgspec
 import structlog
@@ -140,11 +141,11 @@ class _LimitedBackend:
         try:
             admission = None if self._limits.is_open else await self._admit(call)
         except BudgetUsedUp as error:
-            return _limit_error(str(error), reason=error.code, run_id=error.run_id)
+            return limit_error(str(error), reason=error.code, run_id=error.run_id)
         except _UnknownPrice:
             return self._unknown_price_error(call)
         except InvalidInput as error:
-            return _limit_error(str(error))
+            return limit_error(str(error))
         if admission is not None and admission.lowered is not None:
             return await self._send_lowered(admission.lowered, admission)
         request = self._send(call, admission)
@@ -171,7 +172,7 @@ class _LimitedBackend:
             name if is_vendors or self._unpriced else self._settings.model or name, self._settings.base
         ):
             message = f"{hint} If the name is right: {message}"
-        return _limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
+        return limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
 
     async def _send_lowered(self, lowered: _Lowered, admission: _Admission) -> Answer:
         """Withhold the response until it is known to be complete, so that no caller or cache gets a truncated one."""
@@ -184,7 +185,7 @@ class _LimitedBackend:
         need = Charge([lowered.account], 0)
         need.run, need.money = call.origin.run, min(lowered.worst_case, 2 * admission.charge.money)
         error = self._limits.cut_short(lowered.account, need, lowered.tokens)
-        return _limit_error(str(error), reason=error.code, run_id=error.run_id)
+        return limit_error(str(error), reason=error.code, run_id=error.run_id)
 
     async def _send(self, call: Call, admission: _Admission | None) -> Answer:
         try:
@@ -196,7 +197,10 @@ class _LimitedBackend:
             self._settle(call, admission, marked_usage())  # the request was sent and may be billed
             raise
         if answer.status < 400:
-            answer.when_read(lambda _, usage: self._settle(call, admission, usage))
+            may_be_unfinished = answer.body is not None and (answer.usage is None or answer.usage.estimated)
+            charge = partial(self._settle, call, admission)
+            if not (may_be_unfinished and self._limits.background.follow(call, answer, self._backend, charge)):
+                answer.when_read(lambda _, usage: charge(usage))
             if self._learner.should_sample(clock()):
                 self._learn_limits(answer)
         else:
@@ -317,7 +321,7 @@ class _LimitedBackend:
             profile = profile_of(call) if admission is None else admission.profile
             counted = msgspec.structs.replace(usage, prompt=usage.prompt or self._estimator.prompt(profile))
             if profile.is_background:
-                counted.completion = self._estimator.longest_output(profile)  # the real output is never seen
+                counted.completion = self._estimator.longest_output(profile)  # the real output was not seen
         cost = None if self._price is None else self._price.of(counted)
         self._estimator.remember_response(usage)
         if admission is not None:
@@ -334,11 +338,11 @@ class _LimitedBackend:
         written, tier = (0, "") if usage.details is None else (usage.details.written, usage.details.tier)
         usage.money, usage.details = cost, UsageDetails(written, tier=tier) if written or tier else None
 
-    def _unreported_cost(self, admission: _Admission, partial: Usage) -> int:
+    def _unreported_cost(self, admission: _Admission, reported: Usage) -> int:
         """Estimate the cost without final usage: reported input plus the longest output, at most the reservation."""
-        if self._price is None or not partial.prompt or admission.risk == "hidden input":
+        if self._price is None or not reported.prompt or admission.risk == "hidden input":
             return admission.charge.money
-        longest = msgspec.structs.replace(partial, completion=self._estimator.longest_output(admission.profile))
+        longest = msgspec.structs.replace(reported, completion=self._estimator.longest_output(admission.profile))
         return min(admission.charge.money, self._price.of(longest))
 
     def _release(self, admission: _Admission | None, tokens: int = 0, money: int = 0) -> None:
@@ -369,7 +373,7 @@ async def _briefly(waiting: Awaitable[None]) -> None:
         raise Overloaded("this model's rate limit is reached", retry_after_s=10.0) from None
 
 
-def _limit_error(message: str, **details: str) -> Answer:
+def limit_error(message: str, **details: str) -> Answer:
     """Build a non-retryable 402 response. details: for Python callers; `reason` is the error's code."""
     error = {"message": message, "type": "insufficient_quota", "code": "limit_reached", "param": None}
     body = {"error": error | {name: value for name, value in details.items() if value}}

@@ -17,9 +17,28 @@ _FILE_BYTES_PER_TOKEN = 200  # initial estimate for base64 audio, video and docu
 _PREFIX_BYTES = 1024  # shorter than any cacheable prefix
 
 _IMAGES = ("image", "image_url", "input_image", "computer_screenshot")
-_FILES = ("input_audio", "audio_url", "video_url", "file", "input_file", "document")
+_FILES = (
+    "input_audio",
+    "audio_url",
+    "video_url",
+    "file",
+    "input_file",
+    "document",
+    "audio",
+    "video",
+    "input_video",
+    "document_url",
+)
 _REFERENCES = ("item_reference", "container_upload")
 _HAS_PARTS = re.compile(f'"type": *"(?:{"|".join((*_IMAGES, *_FILES, *_REFERENCES))})"'.encode())
+#: Gemini, Bedrock, Ollama and Cohere give a part no type, but put its media under one of these names.
+_MEDIA_FIELDS = ("inlineData", "inline_data", "fileData", "file_data", "image", "images", "video", "audio", "document")
+_HAS_MEDIA_FIELDS = re.compile(rf'"(?:{"|".join(_MEDIA_FIELDS)})":\s*[\[{{]'.encode())
+_NOT_INPUT = ("tools", "toolConfig", "generationConfig", "response_format", "format", "text", "output_config")
+_GEMINI_SERVER_INPUT = re.compile(
+    rb'(?i)"(?:cached_?content|previous_interaction_id|google_?(?:search|maps)\w*|url_?context|file_?search|retrieval'
+    rb'|code_?execution)":\s*["{]'
+)
 _CLIENT_TOOLS = (
     "function",
     "custom",
@@ -106,8 +125,14 @@ def profile_of(call: Call) -> RequestProfile:
             _decode(call.options),
             [call.fields.get(name, _NULL) for name in ("system", "messages", "input")],
         )
-        if has_types and _HAS_PARTS.search(body):
-            _count_parts(profile, [msgspec.json.decode(part) for part in parts[1:]])
+        is_untyped = call.form not in ("chat", "responses", "messages")
+        if (has_types and _HAS_PARTS.search(body)) or (is_untyped and _HAS_MEDIA_FIELDS.search(body)):
+            names = call.fields.keys() - _NOT_INPUT if is_untyped else call.fields.keys() & {"messages", "input"}
+            _count_parts(
+                profile,
+                [{name: msgspec.json.decode(call.fields[name]) for name in names}],
+                _MEDIA_FIELDS if is_untyped else (),
+            )
     except (InvalidInput, *UNDECODABLE):
         return RequestProfile(len(body), has_hidden_input=True)
     most = _max_output(call.form, fields)
@@ -125,6 +150,7 @@ def profile_of(call: Call) -> RequestProfile:
     profile.has_hidden_input |= bool(
         fields.conversation
         or fields.mcp_servers
+        or (is_untyped and _GEMINI_SERVER_INPUT.search(body))
         or fields.web_search_options is not None
         or isinstance(fields.prompt, dict)
         or (fields.context_management and "compact" in str(fields.context_management))
@@ -150,7 +176,7 @@ def _max_output(form: Form, fields: _Fields) -> int:
     return max(newer or 0, fields.max_tokens or 0)  # servers differ in which of the two they prefer
 
 
-def _count_parts(profile: RequestProfile, pending: list[Any]) -> None:
+def _count_parts(profile: RequestProfile, pending: list[Any], media_fields: tuple[str, ...]) -> None:
     """Count the media in a conversation as media rather than as text."""
     while pending:
         part = pending.pop()
@@ -160,9 +186,19 @@ def _count_parts(profile: RequestProfile, pending: list[Any]) -> None:
             kind, source = part.get("type"), part.get("source")
             is_text = isinstance(source, dict) and source.get("type") in ("text", "content")
             if kind in _IMAGES or (kind in _FILES and not is_text):
-                size = len(msgspec.json.encode(part))
-                profile.text_bytes = max(0, profile.text_bytes - size)
-                profile.media_tokens += max(MEDIA_TOKENS, 0 if kind in _IMAGES else size // _FILE_BYTES_PER_TOKEN)
-            else:
-                profile.has_hidden_input |= kind in _REFERENCES
-                pending += part.values()
+                _count_media(profile, part, is_image=kind in _IMAGES)
+                continue
+            profile.has_hidden_input |= kind in _REFERENCES
+            for name, value in part.items():
+                if name not in media_fields or not isinstance(value, dict | list):
+                    pending.append(value)
+                    continue
+                for one in value if isinstance(value, list) else [value]:
+                    mime_type = (one.get("mimeType") or one.get("mime_type")) if isinstance(one, dict) else None
+                    _count_media(profile, one, is_image=str(mime_type or name).startswith("image"))
+
+
+def _count_media(profile: RequestProfile, part: Any, *, is_image: bool) -> None:
+    size = len(msgspec.json.encode(part))
+    profile.text_bytes = max(0, profile.text_bytes - size)
+    profile.media_tokens += max(MEDIA_TOKENS, 0 if is_image else size // _FILE_BYTES_PER_TOKEN)

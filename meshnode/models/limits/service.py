@@ -27,6 +27,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Ove
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
+from meshnode.models.limits.background_responses import BackgroundResponses
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
 from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
@@ -80,6 +81,7 @@ class LimitService:
         self._checkpoint = checkpoint
         self.queues = CallerQueues()
         self.abandoned = AbandonedRequests()
+        self.background = BackgroundResponses(mesh)
         self._refusals = BudgetRefusals(mesh, self._synced_period)
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None

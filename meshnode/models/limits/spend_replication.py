@@ -288,6 +288,11 @@ def replica_candidates(mesh: Mesh) -> list[Member]:
     return sorted(nodes, key=lambda member: member.node_id)
 
 
+def unreachable_sources(mesh: Mesh) -> list[str]:
+    """Return the names of the nodes whose last records may be missing, which makes a total a lower bound."""
+    return sorted(one.name for one in mesh.members() if one.role == "node" and one.state not in ("alive", "left"))
+
+
 async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: GetSpend, timeout_s: float) -> list[SpendTotal]:
     """Return the totals that these nodes know of, highest cost first. Raises StorageError if one cannot read them."""
 

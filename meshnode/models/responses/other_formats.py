@@ -27,11 +27,11 @@ from meshnode.models.responses.token_usage import UsageCounter, count_of
 from meshnode.models.responses.usage_types import Usage, UsageDetails, tier_named
 
 _PROMPT = (
-    "inputTokens", "inputTokenCount", "inputTextTokenCount", "input_tokens", "total_input_tokens", "prompt_eval_count",
+    "inputTokens", "inputTokenCount", "inputTextTokenCount", "input_tokens", "prompt_eval_count",
     "tokens_evaluated", "x-amzn-bedrock-input-token-count",
 )  # fmt: skip
 _COMPLETION = (
-    "outputTokens", "outputTokenCount", "output_tokens", "total_output_tokens", "eval_count", "tokens_predicted",
+    "outputTokens", "outputTokenCount", "output_tokens", "eval_count", "tokens_predicted",
     "generated_tokens", "x-amzn-bedrock-output-token-count",
 )  # fmt: skip
 _CACHE_READ = ("cacheReadInputTokens", "cacheReadInputTokenCount")  # Bedrock's, which are not among the input tokens
@@ -43,7 +43,6 @@ _HOLDERS = (
     "meta",
     "delta",
     "response",
-    "interaction",
     "details",
     "amazon-bedrock-invocationMetrics",
 )
@@ -73,7 +72,6 @@ def usage_of(payloads: list[dict[str, Any]], headers: Mapping[str, str]) -> Usag
         prompt, completion = count_of(counters, *_PROMPT), count_of(counters, *_COMPLETION)
         if prompt or completion:
             read, written = count_of(counters, *_CACHE_READ), count_of(counters, *_CACHE_WRITE)
-            completion += count_of(counters, "total_thought_tokens")
             tier = tier_named(next((one["serviceTier"] for one in payloads if "serviceTier" in one), None))
             details = UsageDetails(written, tier=tier) if written or tier else None
             return Usage(prompt + read + written, completion, read, details=details)

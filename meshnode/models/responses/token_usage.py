@@ -6,6 +6,7 @@
 | responses | `usage`, and tool calls in `output`; when streaming, in the last event's `response` |
 | messages | `usage`; when streaming, input in `message_start`, output in `message_delta`; cached tokens are extra |
 | Gemini | `usageMetadata`; when streaming, final once a candidate has a `finishReason` |
+| Gemini's interactions | `usage`; when streaming, in the last event's `interaction` |
 
 A counter of an unexpected type is ignored, so that it cannot fail an otherwise valid response.
 """
@@ -47,6 +48,7 @@ class _Event(_Payload):
 
     response: _Payload | None = None
     message: _Payload | None = None
+    interaction: _Payload | None = None
     choices: list[msgspec.Raw] | None = None
 
 
@@ -82,6 +84,8 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
     """Parse usage in OpenAI's or Anthropic's format. Return None if it is empty or not final."""
     if not counters or payload.status in ("queued", "in_progress"):
         return None
+    if "total_input_tokens" in counters:
+        return _interaction_usage(counters, payload)
     if counters.keys() <= _PLAIN_COUNTERS and payload.service_tier is None and payload.output is None:
         prompt, completion = _totals(counters, count_of(counters, "prompt_tokens"))
         return Usage(prompt, completion) if prompt or completion else None
@@ -163,6 +167,18 @@ def _gemini_usage(counters: dict[str, Any], searches: int) -> Usage | None:
     return Usage(prompt, completion, cached, details=None if details == _NO_DETAILS else details)
 
 
+def _interaction_usage(counters: dict[str, Any], payload: _Payload) -> Usage:
+    prompt = count_of(counters, "total_input_tokens") + count_of(counters, "total_tool_use_tokens")
+    thoughts = count_of(counters, "total_thought_tokens", "total_reasoning_tokens")
+    details = UsageDetails(tier=tier_named(payload.service_tier))
+    for side in ("input", "cached", "output"):
+        for one in _objects(counters.get(f"{side}_tokens_by_modality")):
+            if (modality := str(one.get("modality")).lower()) in _MODALITIES:
+                details.media[f"{side}_{modality}"] = count_of(one, "tokens")
+    completion, cached = count_of(counters, "total_output_tokens") + thoughts, count_of(counters, "total_cached_tokens")
+    return Usage(prompt, completion, cached, details=None if details == _NO_DETAILS else details)
+
+
 class UsageCounter(EventFilter):
     """Counts a stream's tokens in transit.
 
@@ -208,7 +224,7 @@ class UsageCounter(EventFilter):
         if decoded.metadata or decoded.candidates:
             self._take_gemini(decoded)
             return True
-        holder = decoded if decoded.usage is not None else decoded.response or decoded.message
+        holder = decoded if decoded.usage is not None else decoded.response or decoded.message or decoded.interaction
         if holder is not None and holder.usage is not None:
             self._counters |= {name: value for name, value in _object(holder.usage).items() if value}
             if (usage := _usage(self._counters, holder)) is not None:

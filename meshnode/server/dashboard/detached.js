@@ -32,7 +32,7 @@ function describeProgress(run) {
     run.score !== null && run.metric !== NO_METRIC && run.done > 0 && `${run.kind === "evaluation" ? "score" : "best score"} ${run.score.toFixed(2)}`,
     failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
     left && `about ${formatEta(left)} left`,
-    run.spent_usd !== null && `spent ${run.progress?.spent ? spentOf(run.progress.spent) : spentOf({ usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd })}`,
+    run.spent_usd !== null && `spent ${run.spend_lacks?.length ? "at least " : ""}${run.progress?.spent ? spentOf(run.progress.spent) : spentOf({ usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd })}`,
     run.budget !== null && `budget ${usd(run.budget)}`,
     run.status === "running" && `${run.kind === "job" ? "on" : "coordinator"} ${isolate(run.owner)}`,
     run.by && `by ${isolate(run.by)}`,

@@ -48,7 +48,7 @@ class JobPage {
     drawStats($("about-figures"), [
       ...reportOf(run),
       bestScoreOf(run),
-      ["spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
+      [status?.spend_lacks?.length ? "spent at least" : "spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
       budget && ["budget", usd(budget)],
       ...(receipt?.responses ? receiptFigures(receipt) : []),
       ["requests", formatNumber(run.done)],
