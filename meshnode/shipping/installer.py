@@ -30,6 +30,7 @@ from meshnode.shipping.installer_settings import installer_settings
 from meshnode.shipping.overlay import VENV, copy_active_environment, detach_from_checkout
 from meshnode.shipping.requirements import Requirements
 
+UNMET = "unmet.txt"  # in an entry that lacks the project's requirements: the reason
 _MESSAGE_CHARACTERS = 2_000
 _LINE_BYTES = 2**16
 _DISK_CHECK_S = 0.1
@@ -67,6 +68,10 @@ async def install(needs: Requirements, entry: Path, downloads: Path, on_output: 
         is_done = not is_copy and await _install_active_versions(uv, needs, [*python, *flags], arguments)
         if arguments and not is_done:  # uv leaves the copied packages that satisfy the requirements
             await uv.run("pip", "install", *python, *flags, *arguments)
+    except AppError as error:
+        if not (is_copy and needs.active and needs.active.imported) or needs.extra:
+            raise
+        (entry / UNMET).write_text(f"the job uses your environment as it is, because {error}")
     finally:
         for artifact in _artifacts(needs.base) - before:
             shutil.rmtree(artifact, ignore_errors=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.disk_cache import DiskCache, run_to_completion
-from meshnode.shipping.installer import install
+from meshnode.shipping.installer import UNMET, install
 from meshnode.shipping.overlay import Environment, create_overlay, packages_of, site_folders
 from meshnode.shipping.project import Project
 from meshnode.shipping.requirements import Requirements, find_requirements
@@ -171,6 +171,8 @@ def _shortfall(needs: Requirements, active: ActiveEnvironment | None, entry: Pat
     """
     if active is None:
         return ""
+    if entry is not None and (entry / UNMET).exists():
+        return (entry / UNMET).read_text()
     has = {name: version.partition("+")[0] for name, (version, _) in distributions(site_folders(entry)).items()}
     wanted = {name: version.partition("+")[0] for name, version in active.packages.items() if name != "meshnode"}
     differences = {

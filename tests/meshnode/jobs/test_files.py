@@ -65,3 +65,12 @@ def test_a_truncated_download_leaves_no_file(tmp_path):
     with pytest.raises(StorageError, match="incomplete"):
         files.save_files([entry("best.json", b"{}")], [b"{"], tmp_path, "RUN")
     assert not list(tmp_path.iterdir())
+
+
+def test_saving_again_sets_aside_the_files_that_the_job_no_longer_has(tmp_path):
+    (tmp_path / "mine").write_text("a")
+    files.save_files([entry("a b.lock", b"1"), entry("db", b"1")], [b"11"], tmp_path, "RUN")
+    (tmp_path / "db-wal").write_text("left by a viewer")
+    files.save_files([entry("db", b"2")], [b"2"], tmp_path, "RUN")
+    names = sorted(one.name for one in tmp_path.iterdir() if one.is_file())
+    assert names == ["a b.before-RUN.lock", "db", "db.before-RUN", "db.before-RUN-wal", "mine"]

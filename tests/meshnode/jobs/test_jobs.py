@@ -88,7 +88,7 @@ async def reason_of(job, part):
 
 
 async def test_a_job_gets_its_files_arguments_and_secrets_but_not_the_nodes_environment(lab, monkeypatch):
-    monkeypatch.setenv("OF_THE_NODE", "private")
+    monkeypatch.setenv("OF_THE_NODE", "private")  # the submitter shares it, so the script must not name it
     await lab.start("host")
     laptop = await lab.start("laptop", accepts=False, role="client")
     (lab.folder / "project/data.bin").write_bytes(data := os.urandom(1_500_000))
@@ -96,7 +96,7 @@ async def test_a_job_gets_its_files_arguments_and_secrets_but_not_the_nodes_envi
 import json, os, shutil, sys
 print("key:", os.environ["SEARCH"])
 shutil.copy("data.bin", "copy.bin")
-json.dump([sys.argv[1:], os.environ.get("OF_THE_NODE"), os.environ["SEARCH"][::-1]], open("seen.json", "w"))
+json.dump([sys.argv[1:], os.environ.get("OF_THE" + "_NODE"), os.environ["SEARCH"][::-1]], open("seen.json", "w"))
 sys.exit(7)
 """
     job = await lab.submit(laptop, script, "--name", "a b", secrets={"SEARCH": SECRET}, name="tuning")

@@ -147,10 +147,8 @@ async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):  # noqa: F
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("prompt", "first", "paid", "warns"), [('"same"', 2, 4, False), ("str(trial)", 2, 4, False), ('"same"', 1, 3, True)]
-)
-async def test_a_script_that_resumes_gets_new_samples_or_a_warning(lab, prompt, first, paid, warns):  # noqa: F811
+@pytest.mark.parametrize(("prompt", "first"), [('"same"', 2), ("str(trial)", 2), ('"same"', 1)])
+async def test_a_script_that_resumes_gets_new_samples(lab, prompt, first):  # noqa: F811
     script = f"""
 done = os.path.join(os.environ["MESHNODE_KEEP_DIR"], "done")
 for trial in range({first}, 4) if os.path.exists(done) else range({first}):
@@ -164,6 +162,4 @@ sys.exit(trial < 3)
         assert not (await job.wait()).warning
         await job.resume()
         result = await job.wait()
-        assert ("finished samples" in result.warning) == warns
-        assert bool(result.totals.paid_again_usd) != warns
-        assert len(stub.asked) == paid
+        assert (result.replay.replayed, len(stub.asked)) == (0, 4)

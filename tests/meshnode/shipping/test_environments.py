@@ -149,8 +149,8 @@ async def test_change_in_an_included_file_builds_a_new_environment(run):
         assert (await run(version, files))[0] == version
 
 
-async def test_project_without_requirements_uses_the_nodes_interpreter(run):
-    assert await run("a", {"tune.py": "import sys; print(sys.executable)"}) == (sys.executable, "")
+async def test_project_without_requirements_uses_the_nodes_packages(run):
+    assert await run("a", {"tune.py": "import psutil; print(psutil.__file__)"}) == (psutil.__file__, "")
 
 
 async def test_installed_project_is_imported_from_its_own_checkout(run):

@@ -184,7 +184,7 @@ async def test_outages_are_waited_out(job: Job, status: int, error: dict) -> Non
     job.server.answer_by(whole(status, {"error": error}))
     async with job.attempt() as gateway:
         request = asyncio.create_task(chat(gateway))
-        await until(lambda: "outage" in (gateway.waiting or ""))
+        await until(lambda: ("a valid API key" if status == 401 else "outage") in (gateway.waiting or ""))
         job.server.answer_by(sample)
         await job.node.models.reload()  # ends the endpoint's cooldown
         assert (await request).status_code == 200

@@ -24,6 +24,7 @@ AWS = "application/vnd.amazon.eventstream"
 CLAUDE = "/model/us.anthropic.claude-sonnet-4-5-20250929-v1%3A0"
 BILLED = {"billed_units": {"input_tokens": 70, "output_tokens": 5}, "tokens": {"input_tokens": 900}}
 CONVERSE = {"inputTokens": 50, "outputTokens": 5, "cacheReadInputTokens": 20}
+INTERACTION = {"total_input_tokens": 70, "total_output_tokens": 2, "total_thought_tokens": 3, "total_tokens": 75}
 #: The path, request and response of each API, for 70 prompt and 5 completion tokens.
 APIS = {
     "converse": (
@@ -75,6 +76,11 @@ APIS = {
                 )
             ),
         ),
+    ),
+    "gemini interaction": (
+        "/v1beta/interactions",
+        {"model": "gemini-2.5-pro", "input": "hi"},
+        whole(200, {"outputs": [{"text": "a"}], "usage": INTERACTION}),
     ),
     "mistral": (
         "/v1/chat/completions",

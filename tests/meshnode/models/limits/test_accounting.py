@@ -156,8 +156,10 @@ async def test_missing_usage_is_charged_as_reserved(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(abandoned_requests, "STREAM_FINISH_S", 0.05)
     queued = whole(200, {"id": "r", "status": "queued", "output": [], "usage": None})
     running_total = events(chunk("a", usage={"prompt_tokens": 9, "completion_tokens": 1}), pause_s=600)
-    async with Stub(queued, running_total) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
+    async with Stub(queued) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
         await node.models.ask(call("responses", max_output_tokens=4000, background=True))
+        await node.models.limits.background.settle()
+        stub.answer_by(running_total)
         assert spent_usd(node) == pytest.approx(0.04, rel=0.01)
         response = await node.models.ask(call(max_tokens=4000, stream=True))
         await anext(response.chunks)
@@ -274,3 +276,27 @@ async def test_running_node_copies_its_spend_to_a_peer() -> None:
         await until(lambda: not peer.models.spending.database.is_empty)
         (total,) = await mesh_spend(peer.mesh, [peer.node_id], GetSpend("user"), 10)
         assert (total.name, total.calls, total.money) == ("alice", 1, 100)
+
+
+async def test_a_background_response_is_charged_its_usage_when_it_ends() -> None:
+    queued = whole(200, {"id": "r", "status": "queued", "output": []})
+    done = whole(200, {"id": "r", "status": "completed", "usage": {"input_tokens": 500, "output_tokens": 9900}})
+    async with Stub(queued, whole(503, {}), done) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
+        await node.models.ask(call("responses", background=True))
+        await until(lambda: node.models.spending.totals)
+        assert node.models.spending.totals["m"].reported == pytest.approx(0.1 * NANO)
+
+
+@pytest.mark.parametrize(
+    ("api_format", "body"),
+    [
+        ("gemini", {"contents": [{"parts": [{"fileData": {"fileUri": "files/1", "mimeType": "video/mp4"}}]}]}),
+        ("gemini", {"contents": [{"parts": [{"inline_data": {"data": "A" * 9999, "mime_type": "image/png"}}]}]}),
+        ("completions", {"messages": [{"content": [{"video": {"source": {"s3Location": {"uri": "s3://a"}}}}]}]}),
+        ("completions", {"input": [{"type": "video", "uri": "files/1"}]}),
+        ("ollama", {"prompt": "hi", "images": ["A" * 9999]}),
+    ],
+)
+def test_media_is_not_sized_as_text(api_format: Form, body: dict[str, Any]) -> None:
+    profile = profile_of(Call("m", api_format, json.dumps(body).encode()))
+    assert (profile.media_tokens, profile.text_bytes < 100) == (1600, True)

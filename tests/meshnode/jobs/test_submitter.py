@@ -1,0 +1,88 @@
+"""A job gets its submitter's settings and file times, and its host's downloads."""
+
+import os
+import random
+
+import pytest
+
+from meshnode.errors import InvalidInput
+from meshnode.jobs.downloads import link_downloads, trim_downloads
+from meshnode.jobs.request import package
+from meshnode.shipping.imports import find_imports
+from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.shipping.wheels import write_files
+
+KEY = "sk-proj-" + "4f9a8b7c" * 6
+
+
+def test_named_settings_are_passed_and_secrets_are_not(tmp_path, monkeypatch):
+    settings = {"EVAL_LIMIT": "3", "split": "dev", "IN_SHELL": "", "IN_DOTENV": "new", "APP_TOP_K": "5"}
+    others = {"UNNAMED": "1", "DB_PASSWORD": "hunter22", "JUDGE": KEY, "OPENAI_BASE_URL": "http://localhost/v1"}
+    for name, value in (settings | others | {"GIVEN": "shell", "PYTHONPATH": f"/elsewhere:{tmp_path}/src"}).items():
+        monkeypatch.setenv(name, value)
+    files = {
+        "job.py": "names = 'EVAL_LIMIT', 'split', 'HOME', 'DB_PASSWORD', 'JUDGE', 'OPENAI_BASE_URL', 'GIVEN'",
+        "config.py": "class S(BaseSettings, env_prefix='app_'):\n    top_k: int = 1",
+        "run.sh": "echo ${IN_SHELL:-x}",
+        ".env": f"IN_DOTENV=old\nINDEXER_API_KEY={KEY}1\nSEARCH_KEY=tvly-4f9a8b7c6d5e4f3a",
+    }
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    packed = package(["job.py"], write_files(tmp_path, files), {"env": {"GIVEN": "flag"}})
+    assert packed.request.env == settings | {"GIVEN": "flag", "PYTHONPATH": "src"}
+    assert packed.withheld == ["DB_PASSWORD", "JUDGE", "OPENAI_BASE_URL"]
+    assert packed.request.project.key_names == ["INDEXER_API_KEY", "JUDGE"]
+
+
+@pytest.mark.parametrize("command", [["job.py"], ["sh", "run.sh"], ["python", "-m", "app.main"]])
+def test_importing_a_withheld_file_is_refused(tmp_path, command):
+    files = {"job.py": "from app import main", "run.sh": "python job.py", "app/main.py": "", "app/rows.py": repr(KEY)}
+    assert package(command, write_files(tmp_path, files), {}).excluded == ["app/rows.py"]
+    with pytest.raises(InvalidInput, match=r"imports app/rows\.py, which is withheld"):
+        package(command, write_files(tmp_path, {"app/main.py": "def f():\n    from .rows import A"}), {})
+
+
+def test_importing_an_ignored_file_is_refused(tmp_path):
+    with pytest.raises(InvalidInput, match=r"add !local\.py"):
+        package(["job.py"], write_files(tmp_path, {"job.py": "import local", "local.py": "", ".gitignore": "l*"}), {})
+
+
+@pytest.mark.parametrize("name", ["job.py", "job.ipynb"])
+def test_imports_are_found_among_any_bytes(tmp_path, name):
+    generator, pieces = random.Random(1), [b"import ", b"from ", b"." * 9, b"a" * 99, b"\n", b"\xff", b"%", b" ", b"("]
+    for _ in range(200):
+        (tmp_path / name).write_bytes(b"import first\n" + b"".join(generator.choices(pieces, k=12)))
+        assert "first" in find_imports(tmp_path, [name], [name]).modules
+
+
+def test_jobs_share_downloads_within_a_bound_but_no_logins(tmp_path, monkeypatch):
+    owned = {"hub/models--a--b/weights": "x" * 99, "token": "private", "nltk/corpora/stopwords/english": "the"}
+    monkeypatch.setenv("HF_HOME", str(owner := write_files(tmp_path / "owner", owned)))
+    monkeypatch.setenv("NLTK_DATA", str(owner / "nltk"))
+    for job in ("old", "new"):
+        link_downloads(tmp_path / "shared", tmp_path / job, lambda _: False)
+        hub = write_files(tmp_path / job / "home/.cache/huggingface/hub", {f"models--{job}/weights": "x" * 10})
+    assert (tmp_path / "new/home/nltk_data/corpora/stopwords/english").read_text() == "the"
+    assert not (hub.parent / "token").exists()
+    os.utime(hub / "models--old/weights", (1, 1))
+    trim_downloads(tmp_path / "shared", 15)
+    assert sorted(one.parent.name for one in hub.glob("*/weights")) == ["models--a--b", "models--new"]
+
+
+async def test_files_keep_their_times_and_a_database_loses_an_earlier_journal(lab):  # noqa: F811
+    os.utime(write_files(lab.folder / "project", {"runs/a": ""}) / "runs/a", (100, 100))
+    os.utime(lab.folder / "project/runs", (200, 200))
+    script = """
+import os, sys
+open("a.db", "w").write("rows")
+if not os.path.exists("step"):
+    open("step", "w").write("1"), open("a.db-wal", "w").write("old"), os.utime("step", (300, 300)), sys.exit(1)
+print(*map(os.path.getmtime, ("runs/a", "runs", "step")))
+"""
+    job = await lab.submit(await lab.start("a"), script, keep=["step"])
+    await job.wait()
+    assert "a.db-wal" in await job.download(out := lab.folder / "out")
+    await job.resume()
+    await job.wait()
+    assert list(await job.download(out)) == ["a.db", "step"]
+    assert "100.0 200.0 300.0" in await log_of(job)
+    assert ((out / "step").stat().st_mtime, (out / "a.db-wal").exists()) == (300, False)
