@@ -17,7 +17,7 @@ from meshnode.shipping.disk_cache import DiskCache, run_to_completion
 from meshnode.shipping.installer import UNMET, install
 from meshnode.shipping.overlay import Environment, create_overlay, packages_of, site_folders
 from meshnode.shipping.project import Project
-from meshnode.shipping.requirements import Requirements, find_requirements
+from meshnode.shipping.requirements import Requirements, find_requirements, is_installed
 from meshnode.shipping.verified_files import set_modified, write_verified
 from meshnode.shipping.versions import Versions, distributions
 
@@ -146,7 +146,7 @@ class ProjectCache:
             except AppError:
                 if choices:
                     continue
-                if needs.is_declared or needs.active is None or set(needs.extra) - {"meshnode"}:
+                if needs.is_declared or needs.active is None or not all(map(is_installed, needs.extra)):
                     raise
                 return replace(needs, active=None), None  # the node's packages may do; see `_shortfall`
             else:

@@ -87,7 +87,8 @@ class Requirements:
     def digest(self) -> str:
         """Equal for projects that can share an environment."""
         node = sys.version, os.path.realpath(sys.executable), importlib.metadata.version("meshnode")
-        wanted = self.identity, self.listed, self.constraints, self.is_locked, self.extra, self.python
+        identity = self.identity if self.is_declared else ""
+        wanted = identity, self.listed, self.constraints, self.is_locked, self.extra, self.python
         active: object = self.active and (self.active.pins(), self.active.imported)
         if self.active is not None and self.python == self.active_python:
             active = self.active.packages, self.active.prefix, self.active.installed_ns, self.active.project
@@ -117,7 +118,7 @@ def find_requirements(
     except (AttributeError, TypeError, KeyError, ValueError) as error:
         raise AppError(f"the project's requirements are malformed: {error}; check them with `uv run`") from None
     if not needs.is_declared and needs.active is None:
-        needs.extra = [] if all(map(_is_installed, extra)) else needs.extra
+        needs.extra = [] if all(map(is_installed, extra)) else needs.extra
     elif _IMPORTS_MESHNODE.search(source) and "meshnode" not in needs.extra:
         needs.extra.append("meshnode")
     return needs
@@ -419,7 +420,8 @@ def _name_in(needs: Requirements, path: Path) -> str | None:
     return str(path.resolve().relative_to(needs.folder))
 
 
-def _is_installed(requirement: str) -> bool:
+def is_installed(requirement: str) -> bool:
+    """Return whether the node's own packages satisfy a requirement."""
     wanted = Requirement(requirement)
     try:
         return wanted.specifier.contains(importlib.metadata.version(wanted.name), prereleases=True)

@@ -11,10 +11,12 @@ from typing import Any, ClassVar
 from msgspec.structs import replace
 
 from channels.transport import ChannelName
+from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh, Request
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.responses.token_usage import usage_in
 from meshnode.models.routing.stored_responses import StoredResponseRequest
 
 FIRST_POLL_S = 0.25
@@ -70,12 +72,12 @@ async def _poll(fetch: Call, backend: Backend, charge: Callable[[Usage | None], 
                 )
             is_last = is_due.is_set() or time.monotonic() - began_at > FOLLOW_S
             failures += 1
-            with suppress(MeshError, TimeoutError):
+            with suppress(MeshError, TimeoutError, *UNDECODABLE):
                 response = await asyncio.wait_for(backend(fetch), FETCH_S)
                 if _unfinished_id(response):
                     failures = 0
                 elif response.usage is not None or (response.status < 500 and response.status != 429):
-                    usage, is_last = response.usage, True
+                    usage, is_last = response.usage or usage_in(response.body or b"{}"), True
     finally:
         charge(usage)
 
