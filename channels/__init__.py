@@ -106,5 +106,3 @@ the topic. A subscriber drops duplicate and late messages and counts gaps.
 Golden bytes of every message are in `tests/channels/test_envelope.py`; a JSON codec that passes the same suite shows
 that MessagePack is replaceable.
 """
-
-__meshnode__ = True

@@ -35,18 +35,14 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-import channels
 from meshnode._moved import MOVED, MovedModules
+from meshnode._package_names import import_ours
 from meshnode.core.import_hooks import when_imported
 
-if not hasattr(channels, "__meshnode__"):
-    raise ImportError(
-        f"another package named 'channels' ({getattr(channels, '__file__', 'a namespace')}) hides meshnode's own, as "
-        "Django Channels does; install meshnode in a virtual environment of its own"
-    )
+import_ours()
 
 # Not lazy: it registers the error classes that `meshnode.recovery` looks up by name.
-from meshnode.errors import (
+from meshnode.errors import (  # noqa: E402
     AppError,
     BudgetUsedUp,
     Closed,

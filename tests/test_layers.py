@@ -14,7 +14,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("channels", "consensus", "meshnode")
 # The layers of meshnode, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS = (
-    ("core", "errors", "recovery", "mesh", "usage", "account", "_moved"),
+    ("core", "errors", "recovery", "mesh", "usage", "account", "_moved", "_package_names"),
     ("cluster",),
     ("shipping",),
     ("state",),

@@ -6,14 +6,16 @@ import contextlib
 import importlib
 import importlib.util
 import os
+import re
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from meshnode._package_names import clashes_in, describe_clash
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError
 from meshnode.programs.import_guard import loading_files
@@ -45,6 +47,30 @@ def ignore_signal_handlers() -> Iterator[None]:
 
 def load_module(location: str, name: str, folder: Path | None) -> ModuleType:
     """Import a module by name, or a file by path. `location` is for messages. Raises AppError."""
+    directory = Path(folder or "", name).resolve().parent if name.endswith(".py") else Path(folder or "").resolve()
+    clashes = clashes_in(str(directory))
+    try:
+        module = _import(location, name, folder)
+    except AppError:
+        _require_unused(location, clashes, name, directory.glob("*.py"))
+        raise
+    if clashes:
+        files = (Path(getattr(one, "__dict__", {}).get("__file__") or "/") for one in list(sys.modules.values()))
+        own = (file for file in files if file.resolve().is_relative_to(directory) and "site-packages" not in file.parts)
+        _require_unused(location, clashes, name, own)
+    return module
+
+
+def _require_unused(location: str, clashes: dict[str, str], module: str, sources: Iterable[Path]) -> None:
+    """Raise AppError if the app imports a module of its own, and got our package of that name."""
+    text = "\n".join(one.read_text(errors="replace") for one in sources if one.is_file()) if clashes else ""
+    for name, file in clashes.items():
+        is_app = module.partition(".")[0] == name and not module.endswith(".py")
+        if is_app or re.search(rf"^\s*(from|import( [\w.]+,)*) {name}\b", text, re.MULTILINE):
+            raise AppError(f"app {location!r}: {describe_clash(name, file)}") from None
+
+
+def _import(location: str, name: str, folder: Path | None) -> ModuleType:
     # Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code. Write none.
     previous, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     try:
