@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import secrets
 import time
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -21,12 +22,13 @@ from meshnode.gateway.key_scope import programs_of
 from meshnode.server.access_rules import Access
 
 SESSION_LIFETIME_S = 12 * 3600
+LINK_LIFETIME_S = 600
 
 
 class Principal(NamedTuple):
     """An authenticated sender, available to routes as `request.user`. actor: its name in the audit log.
 
-    user: who pays for the model requests that it causes.
+    user: who pays for the model requests that it causes. is_link: it has the code of a sign-in link.
     """
 
     actor: str
@@ -35,6 +37,7 @@ class Principal(NamedTuple):
     personal: ApiKey | None = None
     is_session: bool = False
     user: str = ""
+    is_link: bool = False
 
     @property
     def is_operator(self) -> bool:
@@ -62,11 +65,14 @@ class Credentials:
             raise AssertionError("a server without a token would let anyone change its state")
         self.keys = keys
         self._token = token.encode()
+        self._links: dict[bytes, float] = {}  # when each unused sign-in code expires, by its hash
 
     def identify(self, headers: Mapping[bytes, bytes]) -> Principal | None:
         """Return the sender, or None without a credential. Raises as `GatewayKeys.authenticate` does."""
         if hmac.compare_digest(bearer_of(headers), self._token):
             return Principal("node-token", can_read=True, is_admin=True)
+        if self._links and self._links.pop(hashlib.sha256(bearer_of(headers)).digest(), 0.0) > time.time():
+            return Principal("node-token", can_read=True, is_session=True, is_link=True)
         if has_credential(headers):
             holder = self.keys.authenticate(headers)
             key = holder.personal
@@ -76,6 +82,13 @@ class Credentials:
         cookies = cookie_parser(headers.get(b"cookie", b"").decode("latin-1"))
         cookie = cookies.get(session_cookie_name(headers.get(b"host", b"")))
         return self._from_session(cookie) if cookie else None
+
+    def new_link(self) -> str:
+        """Return a code that gives read access to one request at this node, which can start a session with it."""
+        code, now = secrets.token_urlsafe(24), time.time()
+        self._links = {one: expiry for one, expiry in self._links.items() if expiry > now}
+        self._links[hashlib.sha256(code.encode()).digest()] = now + LINK_LIFETIME_S
+        return code
 
     def new_session(self, principal: Principal) -> str:
         """Return a session cookie for a principal with read access."""

@@ -176,6 +176,8 @@ def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, clu
 
     page.goto(f"http://{host.http}/runs/{run_id}")
     expect(page.locator("#about-state")).to_have_text("paused")
+    expect(page.locator("#about-state")).to_have_attribute("data-state", "paused")
+    assert page.locator("#about-figures dt").all_text_contents()[:3] == ["result", "spent", "budget"]
     page.get_by_role("button", name="Resume").click()
     page.get_by_label("Total budget in USD").fill("2")
     page.get_by_label("Token", exact=True).fill("wrong")
@@ -199,3 +201,16 @@ def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, clu
     page.get_by_role("button", name="Cancel run").click()
     expect(page.locator("#about-state")).to_have_text("cancelled")
     expect(page.locator("#job-actions")).to_be_hidden()
+
+
+def test_a_sign_in_link_works_once(cluster, page):  # noqa: F811
+    from playwright.sync_api import expect
+
+    cluster.start("host", app=None, arguments=("--http-read", "token"))
+    link = cluster.meshnode("dashboard", "--sign-in", "--node", "host").stdout.strip()
+    page.goto(link)
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_label("API key or token")).to_be_visible()
+    assert "sign-in" not in page.url
+    page.goto(link)
+    expect(page.locator("#sign-in-error")).to_contain_text("already used")

@@ -8,6 +8,7 @@ import click
 
 from meshnode.cli.common.output import print_line, print_status
 from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import MeshError
 
@@ -20,14 +21,15 @@ from meshnode.errors import MeshError
     is_flag=True,
     help="Also print the node's token, which the dashboard needs to sign in and make changes.",
 )
+@click.option("--sign-in", is_flag=True, help="Print a link that signs a browser in, once and within ten minutes.")
 @click.option("--open", "in_browser", is_flag=True, help="Open the dashboard in the browser.")
-def dashboard(node: MeshConnection, show_token: bool, in_browser: bool) -> None:
+def dashboard(node: MeshConnection, show_token: bool, in_browser: bool, sign_in: bool) -> None:
     """Print the URL of the dashboard.
 
     Without a running node, this command serves the dashboard itself, until Ctrl-C.
     """
     found = node.any_node()
-    address = f"{found.url}/"
+    address = found.url + (post(found, "/sign-in/link")["path"] if sign_in else "/")
     print_line(address)
     if show_token:
         if found.token is None:

@@ -5,7 +5,8 @@ const watchedRuns = new Set(); // a run that ends while the page is open stays l
 
 const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
 
-const RUN_STATES = { done: "alive", running: "opening", failed: "dead" }; // reuses the member state colors
+const RUN_STATES = { done: "alive", running: "opening", paused: "paused", failed: "dead" }; // reuses the member state colors
+const PILL_STATES = { done: "good", paused: "paused", failed: "bad" };
 
 // A killed run still has the state "running". `standing` distinguishes the two, but older releases do not send it.
 const runStatusOf = (run) => run.standing ?? run.state;
@@ -51,14 +52,17 @@ function drawDetachedRuns() {
     cancel.addEventListener("click", () => confirmCancel(run));
     const link = make("a", { href: `/runs/${encodeURIComponent(run.run)}` }, `${isolate(run.program)}: ${title}`);
     return make("li", {}, make("div", { class: "row" }, make("b", {}, link), make("span", { class: "pill" }), cancel),
-      make("progress", { max: run.total, "aria-label": `Progress of ${title}` }), make("div", { class: "aside" }), make("div", { class: "aside" }));
+      make("div", { class: "gauge" }, make("progress", { max: run.total, "aria-label": `Progress of ${title}` }), make("span", { class: "aside" })),
+      make("div", { class: "aside" }), make("div", { class: "aside" }));
   }, (item, run) => {
-    const [top, bar, details, reason] = item.children, [, status, cancel] = top.children;
+    const [top, gauge, details, reason] = item.children, [bar, share] = gauge.children, [, status, cancel] = top.children;
     setText(status, run.status);
-    set(status, "data-state", { done: "good", failed: "bad" }[run.status]);
+    set(status, "data-state", PILL_STATES[run.status]);
+    item.classList.toggle("paused", run.status === "paused");
     cancel.hidden = !isUnfinished(run);
     if (run.kind === "job") drawBudget(bar, run.spent_usd, run.budget, run.name || run.run); // its total is unknown
     else bar.value = run.done;
+    showText(share, run.kind === "job" && run.budget ? `${Math.round((100 * (run.spent_usd ?? 0)) / run.budget)} % of the budget is spent` : "");
     setText(details, describeProgress(run));
     showText(reason, run.reason);
   });

@@ -17,6 +17,7 @@ class JobPage {
     this.id = run.run_id;
     this.isInMesh = Boolean(run.settings.detached); // `submit --here` stores a job outside the mesh
     this.output = "";
+    $("about").classList.add("job");
     $("rows").classList.add("requests");
     setText($("rows-title"), "Requests and responses");
     ["row", "", "last message", "cost · time · model", "response"].forEach((name, i) => setText($("row-names").children[i], name));
@@ -45,11 +46,13 @@ class JobPage {
     const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
     const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);
     const { exit_code: code, seconds: duration, replay, receipt } = result ?? run.summary;
+    const [score, ...otherScores] = [...reportOf(run), bestScoreOf(run)];
+    const files = result?.files ?? [];
     drawStats($("about-figures"), [
-      ...reportOf(run),
-      bestScoreOf(run),
+      score ?? ["result", files.length ? `${formatNumber(files.length)} ${files.length === 1 ? "file" : "files"}` : "–"],
       [status?.spend_lacks?.length ? "spent at least" : "spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
-      budget && ["budget", usd(budget)],
+      ["budget", budget ? usd(budget) : "–"],
+      ...otherScores,
       ...(receipt?.responses ? receiptFigures(receipt) : []),
       ["requests", formatNumber(run.done)],
       run.failed && ["failed", formatNumber(run.failed)],
@@ -67,7 +70,7 @@ class JobPage {
     $("difference").hidden = !heading;
     setText($("difference-note"), heading);
     setText($("difference-text"), diff.join("\n"));
-    this.drawFiles(result?.files ?? [], status);
+    this.drawFiles(files, status);
   }
 
   drawFiles(files, status) {

@@ -60,6 +60,8 @@ function drawBudget(bar, spent, budget, name) {
   bar.hidden = !budget;
   if (!budget) return;
   Object.assign(bar, { max: budget, value: spent ?? 0, className: spent >= 0.9 * budget ? "budget low" : "budget" });
+  set(bar, "role", "meter");
+  set(bar, "aria-valuenow", String(Math.round(100 * bar.position)));
   set(bar, "aria-label", `Budget spent by ${name}`);
 }
 

@@ -261,7 +261,8 @@ function drawHeading(run) {
   setText($("about-state"), runStatusOf(run));
   $("about-go-on").hidden = !run.go_on;
   setText($("about-go-on"), run.go_on ? `To resume this run, ${run.go_on}.` : "");
-  set($("about-state"), "data-state", { done: "good", failed: "bad" }[runStatusOf(run)]);
+  set($("about-state"), "data-state", PILL_STATES[runStatusOf(run)]);
+  $("about").classList.toggle("paused", runStatusOf(run) === "paused");
 }
 
 function drawFigures(run) {

@@ -30,7 +30,7 @@ function showSignIn({ isOptional = false } = {}) {
   const form = make("form", {},
     make("h3", { id: "sign-in-title" }, "Sign in"),
     make("label", {}, "API key or token ", field),
-    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints."),
+    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints. With ", make("code", {}, "--sign-in"), ", it prints a link instead."),
     error,
     make("div", { class: "buttons" }, make("button", { type: "submit" }, "Sign in")));
   form.addEventListener("submit", async (event) => {
@@ -65,4 +65,15 @@ function showSignOut(actor) {
   $("theme").before(button);
 }
 
-void checkSession();
+// Use the code of a sign-in link, and keep it out of the browser's history.
+async function followLink() {
+  const code = /^#sign-in=(.+)/.exec(location.hash)?.[1];
+  if (!code) return checkSession();
+  history.replaceState(null, "", location.pathname);
+  if (!(await signIn(code))) return;
+  await checkSession();
+  if ($("sign-in")) setText($("sign-in-error"), "This link was already used, or has expired.");
+}
+
+addEventListener("hashchange", () => location.hash.startsWith("#sign-in=") && void followLink());
+void followLink();

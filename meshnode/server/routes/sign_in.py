@@ -7,7 +7,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.server.access_rules import AccessRoute
-from meshnode.server.credentials import SESSION_LIFETIME_S, Credentials, session_cookie_name
+from meshnode.server.credentials import LINK_LIFETIME_S, SESSION_LIFETIME_S, Credentials, session_cookie_name
 from meshnode.server.machine_owner import is_from_owner, is_from_this_machine
 from meshnode.server.responses import json_response
 
@@ -23,10 +23,16 @@ async def get_identity(request: Request) -> Response:
 async def sign_in(request: Request) -> Response:
     """Start a session. A session cannot renew itself."""
     response = await get_identity(request)
-    if not request.user.is_session:
+    if request.user.is_link or not request.user.is_session:
         credentials: Credentials = request.app.state.credentials
         _set_cookie(request, response, credentials.new_session(request.user), SESSION_LIFETIME_S)
     return response
+
+
+async def create_link(request: Request) -> Response:
+    """Return the path of a sign-in link. Its code is in the fragment, which reaches no log, proxy or link preview."""
+    credentials: Credentials = request.app.state.credentials
+    return json_response({"path": f"/#sign-in={credentials.new_link()}", "lifetime_s": LINK_LIFETIME_S})
 
 
 async def sign_out(request: Request) -> Response:
@@ -46,5 +52,6 @@ def _set_cookie(request: Request, response: Response, value: str, lifetime_s: in
 ROUTES = [
     Route("/sign-in", get_identity),
     AccessRoute("session", "/sign-in", sign_in, "POST"),
+    Route("/sign-in/link", create_link, methods=["POST"]),
     AccessRoute("session", "/sign-out", sign_out, "POST"),
 ]

@@ -35,7 +35,7 @@ RULES = {
     ("program", "POST"): "/programs/{name}",
     ("admin", "GET"): "/backup /invitations /members/{member}/{report} /models/keys",
     ("admin", "POST"): """
-        /advice /app/push /app/rollback /call /demos /demos/cancel
+        /advice /app/push /app/rollback /call /demos /demos/cancel /sign-in/link
         /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
         /detached-runs /detached-runs/{run}/{action} /jobs
