@@ -173,7 +173,10 @@ def _shortfall(needs: Requirements, active: ActiveEnvironment | None, entry: Pat
         return ""
     if entry is not None and (entry / UNMET).exists():
         return (entry / UNMET).read_text()
-    has = {name: version.partition("+")[0] for name, (version, _) in distributions(site_folders(entry)).items()}
+    found = distributions(site_folders(entry))
+    if entry is not None and "meshnode" in found and needs.python == sys.executable:  # see `create_overlay`
+        found = distributions(site_folders(None)) | found
+    has = {name: version.partition("+")[0] for name, (version, _) in found.items()}
     wanted = {name: version.partition("+")[0] for name, version in active.packages.items() if name != "meshnode"}
     differences = {
         name: f"{name} {has[name]} instead of {version}" if name in has else f"no {name} {version}"

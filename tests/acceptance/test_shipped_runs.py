@@ -205,6 +205,7 @@ def test_host_that_joins_with_another_version_takes_no_part(lab):
 @pytest.mark.parametrize(("flags", "is_remote"), [((), True), (("--secret", "SEARCH_KEY"), False)])
 def test_job_runs_remote_programs_without_a_deployment_unless_it_has_secrets(lab, flags, is_remote):
     lab.start("a")
+    del lab.cluster.environment["OF_THE_NODE"]  # from the submitter's shell
     lab.cluster.environment["SEARCH_KEY"] = "made-up-0123456789"
     folder = write_files(lab.folder / "job", {"tune.py": JOB, "requirements.txt": "greeting==1"})
     run = lab.command("submit", "--json", *flags, "tune.py", folder=folder)["run"]

@@ -80,7 +80,7 @@ class ServerChecks:
             or _MODEL_HOST.search(parts.hostname or "")
             or _PAID_ROUTE.search(path)
             or any(host == known and path.startswith(base) for known, base in self._bases)
-            or (model and await asyncio.to_thread(find_listed, model, url))
+            or (model and await asyncio.to_thread(find_listed, model, url) is not None)
         )
         if not is_model_server or await self.is_own(url):
             return True

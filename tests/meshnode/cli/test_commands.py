@@ -366,3 +366,8 @@ async def test_small_commands_load_nothing_heavy(meshnode: CommandLine, node: St
     heavy = {"pydantic", "asyncio", "zmq", "structlog", "httpx", "starlette", "rich", "cryptography", "sqlalchemy"}
     assert "meshnode.cli.commands" in err.decode().split()
     assert not heavy & set(err.decode().split())
+
+
+@pytest.mark.parametrize(("words", "command"), [((), "runs list"), (("logs",), "logs"), (("wait",), "jobs wait")])
+async def test_jobs_leads_to_the_commands_for_jobs(meshnode: CommandLine, words: tuple[str, ...], command: str) -> None:
+    assert f" {command} [OPTIONS]" in (await meshnode.run("jobs", *words, "--help")).out

@@ -146,6 +146,7 @@ async def test_a_job_restarts_with_its_seed_on_the_remaining_host_that_accepts_i
     lab.gate.touch()
     result = await job.wait()
     assert (result.exit_code, result.host, result.attempts) == (0, "d", 2)
+    assert "a" in (await job.progress()).spend_lacks
 
 
 async def test_a_job_with_side_effects_restarts_only_on_request(lab):
