@@ -51,7 +51,7 @@ def test_progress_prints_every_20_percent_without_a_terminal() -> None:
     assert output_lines(out) == [f"on the mesh {done}/10 score 50.00 5/s" for done in (2, 7, 10)]
 
 
-def test_the_tables_show_shares_the_killed_node_retries_rate_and_score() -> None:
+def test_the_tables_show_shares_the_killed_node_retries_and_score() -> None:
     out = io.StringIO()
     one, other = result(51.81, {"node-2": 9, "node-1": 1}, 3), result(51.81, {"client": 10}, 0)
     report(out).shares(one, ["node-1", "node-9"], killed="node-1")
@@ -59,8 +59,8 @@ def test_the_tables_show_shares_the_killed_node_retries_rate_and_score() -> None
     assert "node-1 1 10.0 % killed" in output_lines(out)
     assert "node-2 9 90.0 %" in output_lines(out)
     assert "node-9 0 0.0 %" in output_lines(out)
-    assert "on the mesh 51.81 10 0 3 5/s 2.0 s" in output_lines(out)
-    assert "locally 51.81 10 0 0 5/s 2.0 s" in output_lines(out)
+    assert "on the mesh 51.81 10 0 3" in output_lines(out)
+    assert "locally 51.81 10 0 0" in output_lines(out)
 
 
 def test_verdict_reports_whether_scores_match() -> None:

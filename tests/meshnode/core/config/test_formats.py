@@ -86,7 +86,7 @@ def test_container_variables_are_accepted(monkeypatch: pytest.MonkeyPatch) -> No
     named = {name for text in texts for name in re.findall(r"\bMESHNODE_[A-Z_]+[A-Z]\b", text)}
     assert {"MESHNODE_IMAGE", "MESHNODE_KEY"} <= named
     values = {"MESHNODE_PORT": "7700", "MESHNODE_WORKERS": "1", "MESHNODE_SEEDS": "a:7700", "MESHNODE_HTTP_BIND": "::1"}
-    values["MESHNODE_HTTP_READ"] = "token"
+    values |= {"MESHNODE_HTTP_READ": "token", "MESHNODE_PROVIDERS": "openai"}
     for name in named:
         monkeypatch.setenv(name, values.get(name, "x"))
     assert Config().port == 7700
