@@ -99,7 +99,7 @@ class PendingRequests:
         if stream is None or stream.peer is not peer:
             self._drops.cancelled += 1
         elif not stream.feed(part.index, part.body):
-            self._drops.count("duplicate")
+            self._drops.duplicates += 1
         elif stream.count is not None and stream.complete(stream.count):
             self._end(stream, stream.fault)
 

@@ -178,7 +178,7 @@ class ReliableDelivery:
                 del order.early[sequence]
             order.expected = reliable.first
         if reliable.sequence < order.expected or reliable.sequence in order.early:
-            self._drops.count("duplicate")
+            self._drops.duplicates += 1
         elif reliable.sequence - order.expected < self._spec.queue_messages:
             order.early[reliable.sequence] = reliable.message
         else:

@@ -463,6 +463,7 @@ class Router:
         return {
             **total.summary(),
             "dropped": dict(self._drops.by_reason),
+            "duplicates": self._drops.duplicates,
             "cancelled": self._drops.cancelled,
             "in_flight": len(self._pending),
             "serving": len(self._service.works),

@@ -95,13 +95,16 @@ class Traffic:
 
 
 class Drops:
-    """Messages that were not delivered or not accepted, by reason. `cancelled`: those that their caller gave up."""
+    """Messages that were not delivered or not accepted, by reason.
 
-    __slots__ = ("by_reason", "cancelled")
+    Two kinds lose nothing, and are counted apart: those that their caller `cancelled`, and retransmitted `duplicates`.
+    """
+
+    __slots__ = ("by_reason", "cancelled", "duplicates")
 
     def __init__(self) -> None:
         self.by_reason: dict[str, int] = {}
-        self.cancelled = 0
+        self.cancelled = self.duplicates = 0
 
     def count(self, reason: str, messages: int = 1) -> None:
         """Count dropped messages under `reason`."""

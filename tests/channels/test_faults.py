@@ -59,7 +59,7 @@ async def test_coordination_drops_and_counts_repeats(memory: Mesh) -> None:
     for n in range(5):
         await a["coordination"].cast("b", "put", str(n).encode())
     # At least: on a busy machine some are sent again before their acknowledgment is read.
-    await until(lambda: b["coordination"].statistics()["dropped"].get("duplicate", 0) >= 5)
+    await until(lambda: b["coordination"].statistics()["duplicates"] >= 5)
     assert received == [b"0", b"1", b"2", b"3", b"4"]
 
 
