@@ -210,10 +210,7 @@ def key_at(base: str, model: str = "") -> str:
         if reach.base == base:
             return _key(reach, model)
     if base == _NO_GATEWAY.base:
-        raise ConfigError(
-            "mesh/… models need a node's HTTP port, but this program's node has none; leave out --app, "
-            "so that a running node evaluates the program, or start this node with HTTP"
-        )
+        raise ConfigError("mesh/… models need a node's HTTP port, but this program's node has none; start it with HTTP")
     if _offered:
         raise ConfigError("the mesh that this model was made for is closed; create a new dspy.LM for the open mesh")
     raise ConfigError('mesh/… is a model of the mesh; connect to a mesh first: meshnode.connect("HOST:PORT")')

@@ -39,6 +39,7 @@ from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.select import RunScope
 from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.server.loopback_gateway import loopback_gateway
 from meshnode.workers.deploy.initial_app import PendingApp
 from meshnode.workers.deploy.receiver import DEFAULT_APP
 from meshnode.workers.ecosystems.service import Ecosystems
@@ -88,6 +89,11 @@ class Assembly:
         environment = await self._worker_socket(models, lm_cache)
         if core.http is not None and self.http is not None:
             environment = {**environment, **self.http.worker_gateway(core.http, self.stack).environment}
+        elif self.app is not None and config.workers != 0:  # such as the node of `eval --app`
+            server, address = loopback_gateway(models, self.stack.enter_context(listen("127.0.0.1", 0)))
+            self.stack.push_async_callback(server.close)
+            await server.start()
+            environment = {**environment, **address.environment}
         ecosystems = Ecosystems(
             self.mesh,
             self.app or (None if config.accept_apps is None else PendingApp(DEFAULT_APP)),

@@ -15,7 +15,7 @@ from meshnode.models.gateway_address import BASE_VARIABLE
 def test_missing_gateway_error_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(BASE_VARIABLE, raising=False)
     register_in_worker()
-    with pytest.raises(Exception, match="leave out --app, so that a running node evaluates the program"):
+    with pytest.raises(Exception, match="start it with HTTP"):
         dspy.LM("mesh/small", cache=False, num_retries=0)("hi")
 
 
