@@ -80,8 +80,9 @@ request.
 **Requests.** `id` is unique per sending process. Answer with one Response, or, if `stream`, with Parts and one End.
 A reader starts with credit for 32 parts. A sender keeps at most 1024 requests outstanding (or as Window says).
 
-**Chunks** (inference only). A body over 32 KiB is sent in chunks of 1 MiB, one per packet. The window per connection
-and direction is 2 unacknowledged chunks, or up to 16 on high-latency links; a small chunk counts as at least a quarter.
+**Chunks** (inference only). A body over 32 KiB is sent in chunks, one per packet. The sender sizes them to its link,
+from 8 KiB to 1 MiB (`chunk_pacing`). The window per connection and direction is 2 unacknowledged chunks, or up to 16 on
+high-latency links; a small chunk counts as at least a quarter.
 ChunkedMessage follows the last chunk, in the same packet or a later one; a count of 0 aborts the transfer. Chunks are
 acknowledged in arrival order. A ChunkAck with a fault rejects the transfer.
 

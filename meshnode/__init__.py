@@ -77,7 +77,7 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
     from meshnode.programs.roles import ecosystem, role
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 sys.meta_path.insert(0, MovedModules())
 

@@ -20,7 +20,7 @@ from typing import Literal, TypeAlias, TypeVar
 from meshnode.core.backoff import backoff_delay
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Reason
+from meshnode.recovery import Category, Reason, category_of_name
 
 FIRST_DELAY_S = 0.5
 MAX_DELAY_S = 5.0  # between probes; after ten times as long, a tenth of the outage so far
@@ -144,7 +144,8 @@ class OutageDetector:
     def reason(self) -> str | None:
         """The wait reason for progress reports."""
         if self._cause is not None:
-            return f"waiting out an outage: {summarize(self._cause)}"
+            is_rejected = category_of_name(self._cause.code or self._cause.type) is Category.ACCESS
+            return f"waiting {'for a working API key' if is_rejected else 'out an outage'}: {summarize(self._cause)}"
         if self._procedure is not None and self._held and self._last_error is not None:
             return f"checking for an outage: {summarize(self._last_error)}"
         return None

@@ -118,6 +118,7 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
         save_mesh_id(config.data_dir, mesh_id)
         warn_if_open(self.config, self.secured)
         if self.secured is not None:
+            self.secured.save_revocations()  # those of the join, before the node counts as started
             self.supervisor.start("certificates", self.secured.watch_certificates)
         self.supervisor.start("own address", self.network.monitor.run)
         await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)

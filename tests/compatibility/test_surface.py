@@ -48,6 +48,8 @@ def test_every_released_name_accepts_its_released_arguments(release):
     new = python_api(name for name in old if name.rpartition(".")[0] not in old)
     assert len(old) > 500
     assert old.keys() - new.keys() == set()
+    # An enum's constructor is the standard library's, and differs between Python versions.
+    old = {name: one for name, one in old.items() if ["qualname", "KEYWORD_ONLY", True] not in (one or ())}
     assert {name: reason for name in old if (reason := incompatibility(old[name], new[name]))} == {}
 
 

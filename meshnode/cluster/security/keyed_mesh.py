@@ -83,7 +83,7 @@ class MeshSecurity:
         """Disconnect members whose certificates expire, and retry a failed write of the revocation list."""
         while self._ca is not None:
             await asyncio.sleep(_CERTIFICATE_CHECK_S)
-            self._save_revocations()
+            self.save_revocations()
             if expired := self.allowlist.review():
                 log.warning("certificates have expired", node_ids=expired)
 
@@ -143,7 +143,7 @@ class MeshSecurity:
         assert self._membership is not None, "revoke requires a running node"
         self._membership.submit_claim(statement)
         audit("certificate.revoke", target=claim.node_id)
-        if (failure := self._save_revocations()) is not None:
+        if (failure := self.save_revocations()) is not None:
             raise StorageError(f"{claim.node_id} is revoked, but {failure}; fix that and revoke it again")
         return {"revoked": claim.node_id}
 
@@ -151,9 +151,9 @@ class MeshSecurity:
         log.warning("revoked by the certificate authority", node_id=claim.node_id)
         self.allowlist.review()
         self._has_unsaved_revocations = True
-        asyncio.get_running_loop().call_soon(self._save_revocations)  # one write for the whole list of a join
+        asyncio.get_running_loop().call_soon(self.save_revocations)  # one write for the whole list of a join
 
-    def _save_revocations(self) -> str | None:
+    def save_revocations(self) -> str | None:
         """Persist the revocation list if it has changed. Returns the reason of a failure."""
         if self._data_dir is None or not self._has_unsaved_revocations:
             return None
@@ -162,7 +162,7 @@ class MeshSecurity:
             write_atomic(path, "".join(f"{encode(one).hex()}\n" for one in self.authority.revoked.values()).encode())
         except OSError as error:
             failure = f"{path} cannot be written ({error.strerror})"
-            self._failed_writes.report(self, "the revocation list", error, self._save_revocations)
+            self._failed_writes.report(self, "the revocation list", error, self.save_revocations)
             return failure
         self._failed_writes.clear(self)
         self._has_unsaved_revocations = False

@@ -47,7 +47,7 @@ class Supervisor:
 
     def names(self) -> list[str]:
         """Return the names of the running tasks."""
-        return sorted(self._tasks.values())
+        return sorted(name for task, name in self._tasks.items() if not task.done())  # callbacks run later
 
     async def close(self) -> None:
         """Cancel every task and wait until all have ended."""

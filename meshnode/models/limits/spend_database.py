@@ -8,6 +8,7 @@ from __future__ import annotations
 import calendar
 import sqlite3
 import time
+import weakref
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -117,7 +118,8 @@ class SpendDatabase:
     def _open(self) -> sqlite3.Connection:
         if self._path is not None:
             create_database_file(self._path)
-        database = sqlite3.connect(self._path or ":memory:", timeout=0.5)
+        database = sqlite3.connect(self._path or ":memory:", timeout=0.5, check_same_thread=False)
+        weakref.finalize(self, database.close)  # on any thread; a late request opens it again after `close`
         try:
             database.execute("PRAGMA journal_mode = WAL")
             database.execute("PRAGMA synchronous = OFF")  # still safe against a process crash

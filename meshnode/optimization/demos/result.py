@@ -48,6 +48,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     run: str | None = None
     spent: Spent | None = None
 
+    @property
+    def score(self) -> float:
+        """100 times the mean score on the scoring set, as in the results of other runs."""
+        return 100 * self.scores[0] if self.scores else 0.0
+
 
 def of_proof(proof: Proof) -> Selection:
     """Verify a proof and return its selection. Raises InvalidInput if verification fails."""

@@ -20,7 +20,10 @@ async def fetch():
     return "x"
 
 
-PROMPT = asyncio.get_event_loop().run_until_complete(fetch()) + asyncio.run(fetch())
+import sys
+
+loop = asyncio.get_event_loop() if sys.version_info < (3, 14) else asyncio.new_event_loop()  # as in any script
+PROMPT = loop.run_until_complete(fetch()) + asyncio.run(fetch())
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 logging.basicConfig(level=logging.ERROR, format="plain %(message)s", force=True)
 logging.getLogger("own").addHandler(logging.FileHandler("own.log"))

@@ -15,6 +15,7 @@ DOCKER = """#!/bin/sh
 case "$*" in
     "compose ps"*) printf 'c1\\nc2\\nc3\\n' ;;
     *"meshnode status --json") echo '{"leader": "aa"}' ;;
+    *"meshnode invite"*) echo "meshnode join TOKEN" ;;
     *"meshnode leave") echo "leave $2" >>"$CALLS"; exit "$LEAVE_CODE" ;;
     "compose up"* | rm*) echo "$1 $4" >>"$CALLS" ;;
 esac

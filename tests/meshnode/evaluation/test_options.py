@@ -56,7 +56,7 @@ TO_EVALUATE = [
 TO_OPTIMIZE = [
     ({"base": 5}, "the state is a int; give a dict"),
     ({"base": {"demos": object()}}, "base: a state must be JSON-serializable"),
-    ({"max_demos": None}, "max_demos is None; give an integer"),
+    ({"max_demos": 1.5}, "max_demos is 1.5; give an integer"),
     ({"budget": 1.5}, "budget is 1.5; give an integer"),
     ({"rate": "fast"}, "rate is 'fast'; give a number"),
     ({"instructions": [5]}, "instructions is [5]; give a list of strings"),
@@ -126,7 +126,7 @@ async def test_node_validates_arguments_like_the_client():
     ("declared", "request_type"), [(EvaluateOptions, EvaluationRequest), (OptimizeOptions, OptimizationRequest)]
 )
 def test_every_declared_option_has_a_default(declared, request_type):
-    assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__)
+    assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__) - {"is_limit_given"}
 
 
 def test_budget_is_an_alias_of_dollars_in_evaluate_and_of_trials_in_optimize():

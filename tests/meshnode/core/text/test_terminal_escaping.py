@@ -58,4 +58,8 @@ def test_all_commands_write_through_one_file() -> None:
     writes = re.compile(r"sys\.std(out|err)(\.buffer)?\.write\(|click\.s?echo\(|(?<![.\w])print\(")
     root = Path(meshnode.cli.__path__[0])
     found = {str(path.relative_to(root)) for path in root.rglob("*.py") if writes.search(path.read_text())}
-    assert found <= {"common/output.py", "__init__.py", "optimize/demos.py", "cluster/logs.py", "models/ask.py"}
+    assert found - {"common/output.py", "__init__.py"} <= {
+        "optimize/selection_report.py",
+        "cluster/logs.py",
+        "models/ask.py",
+    }

@@ -129,7 +129,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("comment.jsonl", '// all questions\n{"question": "a"}', "a comment, which JSON does not allow"),
         ("fence.jsonl", '```json\n{"question": "a"}\n```', "a code fence"),
         ("fence.csv", "```csv\nquestion,answer\na,b\n```", "a code fence"),
-        ("comma.jsonl", '{"question": "a"}\n{"question": "b",}\n', "line 2: JSON is malformed: expecting prop"),
+        ("comma.jsonl", '{"question": "a"}\n{"question": "b",}\n', "line 2: JSON is malformed: (expecting|illegal)"),
         ("python.jsonl", "{'question': 'a'}", "Python-style quotes; write it with json.dumps"),
         ("word.jsonl", "{“question”: “a”}", "typographic quotes"),
         ("cut.json", json.dumps(ROWS, indent=1)[:-9], "line 6: JSON is malformed: the value that starts here is"),
