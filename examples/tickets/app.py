@@ -1,4 +1,4 @@
-"""The app of docs/tutorial.md: a DSPy program that routes a support ticket to a team, and its metric."""
+"""The app of docs/guides/optimize.md: a DSPy program that routes a support ticket to a team, and its metric."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Executes the shell blocks of docs/tutorial.md as written, apart from their ports."""
+"""Executes the shell blocks of docs/guides/optimize.md as written, apart from their ports."""
 
 import json
 import os
@@ -25,7 +25,7 @@ def test_tutorial(tmp_path):
 
     folder = Path(shutil.copytree(ROOT / "examples/tickets", tmp_path / "tickets"))
     (folder / "models.toml").write_text(with_free_ports((folder / "models.toml").read_text()))
-    page = with_free_ports((ROOT / "docs/tutorial.md").read_text())
+    page = with_free_ports((ROOT / "docs/guides/optimize.md").read_text())
     start, compare, optimize, check, promote, call, roll_back, stop = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     environment = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",

@@ -9,6 +9,7 @@ import click
 
 from meshnode.cli.commands import HEADINGS, cli
 from meshnode.cli.connection.flags import RenamedOption
+from meshnode.core.config.node import Config
 from tests.docs.pages import ROOT
 
 PAGE = ROOT / "docs" / "commands.md"
@@ -44,50 +45,43 @@ these that applies:
   leaves the mesh out."""
 #: Options documented once, in the introduction.
 COMMON = {"--node", "--tls-ca", "--json", "--help"}
-#: A command that shares more options than this with an earlier one links to it instead.
-MANY = 10
 
 
 def written() -> str:
     """Render the page."""
-    documented: dict[str, set[str]] = {}
-    commands = (line for name in cli.commands_by_name() for line in _command(name, documented))
-    return "\n".join([ABOUT, "\n## All commands", *_overview(), *commands, ""])
-
-
-def _overview() -> Iterator[str]:
-    for name, command in cli.commands_by_name().items():
+    documented: dict[tuple[str, str], str] = {}
+    lines = [ABOUT]
+    for name in cli.commands_by_name():
         if name in HEADINGS:
-            yield f"\n| {HEADINGS[name]} | purpose |\n|---|---|"
-        yield f"| [`{name}`](#meshnode-{name}) | {_cell(_first_sentence(command))} |"
+            lines.append(f"\n## {HEADINGS[name]}")
+        lines += [f"\n### meshnode {name}", *_command(name, documented, click.Context(cli, info_name="meshnode"))]
+    return "\n".join([*lines, ""])
 
 
-def _command(name: str, documented: dict[str, set[str]], above: click.Context | None = None) -> Iterator[str]:
-    parent = above or click.Context(cli, info_name="meshnode")
+def _command(name: str, documented: dict[tuple[str, str], str], parent: click.Context) -> Iterator[str]:
+    """Describe a command. An option that an earlier one has, with the same help, is only named."""
     assert isinstance(parent.command, click.Group)
     command = parent.command.get_command(parent, name)
     assert command is not None
     context = click.Context(command, info_name=name, parent=parent)
-    usage = " ".join(command.collect_usage_pieces(context)).replace("[OPTIONS] ", "").replace("[OPTIONS]", "")
-    yield f"\n{'##' if above is None else '###'} {context.command_path}\n"
-    yield f"`{f'{context.command_path} {usage}'.strip()}`\n"
-    yield "\n\n".join(filter(None, [cleandoc(command.help or ""), command.epilog]))
-    options = {
-        ", ".join(one.opts[:1] if isinstance(one, RenamedOption) else one.opts + one.secondary_opts)
-        + f" {one.make_metavar(context)}" * (not one.is_flag and not one.count): one.help
-        for one in command.get_params(context)
-        if isinstance(one, click.Option) and not one.hidden
-        if not COMMON.intersection(one.opts) and not _is_mesh_option(one)
-    }
-    path = context.command_path
-    like = next((other for other, its in documented.items() if len(its & options.keys()) > MANY), None)
-    documented[path] = set(options)
-    if like is not None:
-        yield f"\nIt takes the options of [`{like}`](#{like.replace(' ', '-')})."
-        options = {option: text for option, text in options.items() if option not in documented[like]}
-    if options:
-        yield "\n| option | meaning |\n|---|---|"
-        yield from (f"| `{_cell(option)}` | {_cell(text or '')} |" for option, text in options.items())
+    path = context.command_path.removeprefix("meshnode ")
+    usage = " ".join([path, *(one for one in command.collect_usage_pieces(context) if one != "[OPTIONS]")])
+    yield f"\n**`{usage}`**: " + "\n\n".join(filter(None, [cleandoc(command.help or ""), command.epilog]))
+    if path == "start":
+        yield "\nIts flags are the [settings](settings.md#all-settings)."
+    own, shared = [], {}
+    for one in command.get_params(context):
+        if not isinstance(one, click.Option) or one.hidden or COMMON.intersection(one.opts) or _is_mesh_option(one):
+            continue
+        flags = ", ".join(one.opts[:1] if isinstance(one, RenamedOption) else one.opts + one.secondary_opts)
+        if (first := documented.setdefault((flags, one.help or ""), path)) != path:
+            shared.setdefault(first, []).append(f"`{flags}`")
+        elif path != "start" or one.name not in Config.model_fields:
+            value = "" if one.is_flag or one.count else f" {one.make_metavar(context)}"
+            own.append(f"- `{flags}{value}`" + (f": {one.help}" if one.help else ""))
+    own += [f"- As in `{other}`: {', '.join(flags)}." for other, flags in shared.items() if path != "start"]
+    if own:
+        yield from ("", *own)
     if isinstance(command, click.Group):
         for inner in command.list_commands(context):
             yield from _command(inner, documented, context)
@@ -96,14 +90,6 @@ def _command(name: str, documented: dict[str, set[str]], above: click.Context | 
 def _is_mesh_option(option: click.Option) -> bool:
     """`start`, `doctor` and `keys` have flags of these names with meanings of their own."""
     return option.opts[0] in ("--seed", "--mesh-key") and not option.expose_value
-
-
-def _first_sentence(command: click.Command) -> str:
-    return " ".join((command.help or "").split("\n\n")[0].split()).partition(". ")[0].rstrip(".") + "."
-
-
-def _cell(text: str) -> str:
-    return text.replace("|", "\\|")
 
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ def test_every_table_column_has_a_header() -> None:
 
 
 def test_the_tutorial_shows_the_program_that_it_runs() -> None:
-    assert (ROOT / "examples/tickets/app.py").read_text().endswith(block_of("tutorial.md", "python"))
+    assert (ROOT / "examples/tickets/app.py").read_text().endswith(block_of("guides/optimize.md", "python"))
 
 
 async def test_the_documented_provider_serves_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 def test_the_guide_passes_and_a_failure_shows_logs_and_leaves_nothing(tmp_path):
-    guide = next(blocks(ROOT / "docs/testing.md")).text
+    guide = next(blocks(ROOT / "docs/guides/testing.md")).text
     (tmp_path / "test_failover.py").write_text(f"{guide}    raise RuntimeError(6 * 7)\n")
     with tempfile.TemporaryDirectory() as temporary:
         env = {**os.environ, "TMPDIR": temporary, "STARTED_BY": temporary}
