@@ -16,6 +16,7 @@ import structlog
 
 from meshnode.core.host.system_info import boot_id
 from meshnode.models.limits.spend_database import SCOPES, SpendDatabase
+from meshnode.models.limits.user_accounts import COPY_SUFFIX
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -59,7 +60,7 @@ class SpendCheckpoint:
         if (account, period) not in self._begun:
             self._write_spent()
             self._begun.add((account, period))
-            scope, _, name = account.partition(" ")
+            scope, name = _scope_and_name(account)
             begin = f"INSERT OR IGNORE INTO noted SELECT ?, ?, ({_total_spend_sql(scope)})"
             self._write((begin, account, period, name, name))
         return self._write(("INSERT OR REPLACE INTO held VALUES (?, ?, ?)", account, period, money))
@@ -81,10 +82,16 @@ class SpendCheckpoint:
         return True
 
 
+def _scope_and_name(account: str) -> tuple[str, str]:
+    scope, _, name = account.partition(" ")
+    return scope, name.removesuffix(COPY_SUFFIX) if scope == "user" else name
+
+
 def _total_spend_sql(scope: str) -> str:
     """Return SQL for the total recorded spend of one name, which must be bound twice."""
     assert scope in SCOPES, "an account name must begin with its scope"
-    parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {scope} = ?)" for table in ("spent", "cut_off"))  # noqa: S608
+    same = "lower(user) = lower(?)" if scope == "user" else f"{scope} = ?"
+    parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {same})" for table in ("spent", "cut_off"))  # noqa: S608
     return f"SELECT {' + '.join(parts)}"
 
 
@@ -97,7 +104,7 @@ def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, i
     for scope in SCOPES:
         found = {account: period for account, period in newest.items() if account.startswith(f"{scope} ")}
         for account, period in found.items():
-            name = account.partition(" ")[2]
+            name = _scope_and_name(account)[1]
             before = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", (account, period))
             if (begun := before.fetchone()) is None:
                 continue  # written by an earlier release

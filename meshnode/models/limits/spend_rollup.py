@@ -15,6 +15,7 @@ from typing import Any
 
 from meshnode.models.limits.spend_database import KEY, Row, merge_rows, month_hours
 from meshnode.models.limits.spend_records import ALL_ROWS, SUMS
+from meshnode.models.limits.user_accounts import COPY_SUFFIX, USER
 
 HOURLY_DAYS = 60  # a month is rolled up this long after its end
 
@@ -70,7 +71,11 @@ def _roll_up_own(database: sqlite3.Connection, source: str, hour: int) -> None:
         merge_rows(database, "rolled_up", [total])
         # `spend_checkpoint` subtracts these baselines from the sum of the hourly rows, so they must drop with it.
         accounts = (f"{scope} {name}" for scope, name in zip(_CALLER.split(", "), row, strict=False))
-        database.execute("UPDATE noted SET money = money - ? WHERE account IN (?, ?, ?, ?, ?)", (sums[3], *accounts))
+        database.execute(
+            "UPDATE noted SET money = money - ? WHERE account IN (?, ?, ?, ?, ?) "
+            "OR lower(account) IN (lower(?), lower(?))",
+            (sums[3], *accounts, USER + row[4], USER + row[4] + COPY_SUFFIX),
+        )
     for table in ("spent", "cut_off"):
         database.execute(f"DELETE FROM {table} WHERE {_IN_MONTH}", month)  # noqa: S608
 
