@@ -54,7 +54,7 @@ from meshnode.models.service import Models
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 from meshnode.shipping.overlay import Environment
 from meshnode.shipping.project import Project
-from meshnode.shipping.project_cache import ProjectCache
+from meshnode.shipping.project_cache import ProjectCache, write_project
 from meshnode.shipping.versions import Versions
 from meshnode.storage.copies import Delta
 from meshnode.storage.run_owner import run_by_us
@@ -248,7 +248,7 @@ class Execution:
         await asyncio.to_thread(link_downloads, self._site.downloads, self._workspace.root, is_kept)
         folder = self._workspace.project
         if project.files or project.folders:
-            await cache.checkout(project, lambda: self._job.project_content(project), folder)
+            await write_project(project, self._job.project_content(project), folder)
         extra = NOTEBOOK_PACKAGES if _is_notebook(script) else ()
         stored = await self._job.part(parts.VERSIONS)
         earlier = None if stored is None else msgspec.json.decode(stored, type=Versions)

@@ -14,7 +14,7 @@ from meshnode.jobs.reader import ResultFile
 from meshnode.jobs.result_list import JOURNALS
 from meshnode.shipping.bundle import File
 from meshnode.shipping.saved_results import remember_results, saved_from
-from meshnode.shipping.verified_files import set_modified, write_verified
+from meshnode.shipping.verified_files import reader_of, set_modified, write_verified
 
 
 def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Path, run_id: str) -> dict[str, Path]:
@@ -23,14 +23,7 @@ def save_files(files: Sequence[ResultFile], content: Iterable[bytes], folder: Pa
     content: their contents, concatenated. Nothing is lost: a different file of the same name is renamed first; see
     `backups_of`. So is a file that was saved from this job before, and is no longer among its results.
     """
-    chunks, rest, saved = iter(content), memoryview(b""), {}
-
-    def read(count: int) -> bytes:
-        nonlocal rest
-        rest = rest or memoryview(next(chunks, b""))
-        taken, rest = rest[:count], rest[count:]
-        return bytes(taken)
-
+    read, saved = reader_of(iter(content)), {}
     targets = {folder / _relative_path(file.path): file for file in files}
     for target, file in targets.items():
         try:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import errno
 import os
 import sys
 import uuid
@@ -11,14 +13,14 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from meshnode.errors import AppError, InvalidInput, MeshError
+from meshnode.errors import AppError, InvalidInput, MeshError, StorageError
 from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.disk_cache import DiskCache, run_to_completion
 from meshnode.shipping.installer import UNMET, install
 from meshnode.shipping.overlay import Environment, create_overlay, packages_of, site_folders
 from meshnode.shipping.project import Project
 from meshnode.shipping.requirements import Requirements, find_requirements, is_installed
-from meshnode.shipping.verified_files import set_modified, write_verified
+from meshnode.shipping.verified_files import reader_of, set_modified, write_verified
 from meshnode.shipping.versions import Versions, distributions
 
 __all__ = ["MAX_CACHE_BYTES", "Environment", "ProjectCache"]
@@ -41,6 +43,10 @@ class ProjectCache:
     def temporary_folder(self) -> contextlib.AbstractAsyncContextManager[Path]:
         """Provide an unused path, which is removed after the context, or after a crash. Raises OSError."""
         return self._cache.hold(f"temporary-{uuid.uuid4().hex}")
+
+    def trim(self) -> None:
+        """Evict unused entries, if they exceed the bound or the disk is nearly full. Blocks."""
+        self._cache.trim()
 
     async def checkout(self, project: Project, chunks: Callable[[], AsyncIterator[bytes]], target: Path) -> None:
         """Write a private, writable copy of a project into `target`, which must be missing or empty.
@@ -67,7 +73,7 @@ class ProjectCache:
                 raise InvalidInput(f"{target} is not empty; check the project out into a new folder")
             while True:  # a second pass replaces a cached copy that was damaged
                 async with self._cache.entry(name, fetch) as entry:
-                    damaged = await run_to_completion(partial(_unpack, project, entry / _CONTENT, target))
+                    damaged = await run_to_completion(partial(_unpack_file, project, entry / _CONTENT, target))
                     if damaged is None:
                         return await run_to_completion(partial(_finish_checkout, project, target))
                     self._cache.invalidate(name)
@@ -164,6 +170,24 @@ class ProjectCache:
                 await run_to_completion(partial(self._cache.mark_complete, _DOWNLOADS))
 
 
+async def write_project(project: Project, chunks: AsyncIterator[bytes], target: Path) -> None:
+    """Like `ProjectCache.checkout`, for content that this host stores already, and so need not cache."""
+    loop = asyncio.get_running_loop()
+
+    async def next_chunk() -> bytes:
+        return await anext(chunks, b"")
+
+    read = reader_of(iter(lambda: asyncio.run_coroutine_threadsafe(next_chunk(), loop).result(), b""))
+    await run_to_completion(project.check)
+    try:
+        if (damaged := await run_to_completion(partial(_unpack, project, read, target))) is not None:
+            raise InvalidInput(f"{damaged!r} does not match its digest; send the project again")
+        await run_to_completion(partial(_finish_checkout, project, target))
+    except OSError as error:
+        kind = StorageError if error.errno in (errno.ENOSPC, errno.EDQUOT) else MeshError  # another host may have room
+        raise kind(f"the project can't be written to {target}: {error.strerror or error}") from None
+
+
 def _shortfall(needs: Requirements, active: ActiveEnvironment | None, entry: Path | None) -> str:
     """Describe how an environment differs from the submitter's.
 
@@ -212,14 +236,18 @@ def _finish_checkout(project: Project, target: Path) -> None:
         set_modified(target / path, modified_ns)
 
 
-def _unpack(project: Project, content: Path, target: Path) -> str | None:
+def _unpack_file(project: Project, content: Path, target: Path) -> str | None:
+    with open(os.open(content, os.O_RDONLY | os.O_CREAT, 0o600), "rb") as source:
+        return _unpack(project, source.read, target)
+
+
+def _unpack(project: Project, read: Callable[[int], bytes], target: Path) -> str | None:
     """Split the content into files. Return the path of the first one that fails verification, if any."""
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with open(os.open(content, os.O_RDONLY | os.O_CREAT, 0o600), "rb") as source:
-        for one in project.files:
-            path = target / one.path
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.unlink(missing_ok=True)  # from a damaged copy
-            if not write_verified(path, one, source.read):
-                return one.path
+    for one in project.files:
+        path = target / one.path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)  # from a damaged copy
+        if not write_verified(path, one, read):
+            return one.path
     return None

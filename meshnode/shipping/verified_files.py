@@ -6,7 +6,7 @@ import hashlib
 import os
 import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -32,6 +32,19 @@ def write_verified(
             file.flush()
             sync_file(file.fileno())
     return not remaining and digest.digest() == entry.digest
+
+
+def reader_of(chunks: Iterator[bytes]) -> Callable[[int], bytes]:
+    """Return a `read` function for `write_verified`."""
+    rest = memoryview(b"")
+
+    def read(count: int) -> bytes:
+        nonlocal rest
+        rest = rest or memoryview(next(chunks, b""))
+        taken, rest = rest[:count], rest[count:]
+        return bytes(taken)
+
+    return read
 
 
 def set_modified(path: Path, modified_ns: int) -> None:
