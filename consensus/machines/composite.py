@@ -439,7 +439,7 @@ class Machine:
         if isinstance(command, _OF_LEDGER):
             return _encoder.encode(self.ledger.apply(self.log_ms, command))
         if isinstance(command, runs.COMMANDS):
-            record = self.runs.apply(command)
+            record = self.runs.apply(command, keeps_ended=self.format >= formats.SINCE[runs.AdoptRun])
             if isinstance(record, runs.RunRecord):
                 self._changes.append(record)
             return _encoder.encode(record)

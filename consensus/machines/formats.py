@@ -43,6 +43,7 @@ SINCE: dict[type, int] = {
     runs.CreateSweepMember: 5,
     rounds.OpenRankedRound: 5,
     rounds.ShowRanking: 5,
+    runs.AdoptRun: 5,
 }
 
 #: The newest format that this release supports.

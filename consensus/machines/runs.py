@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from consensus.machines.values import Refusal, refuse
 
-MAX_RECORDS = 2000  # beyond this, the oldest ended run loses its record, but not its copies
+MAX_RECORDS = 2000  # in formats without `AdoptRun`, the oldest ended run then loses its record, but not its copies
+MAX_DELETED = 20_000  # records that stay so that a holder which was down also deletes its copy
 MAX_UNFINISHED = 200
 MAX_UNFINISHED_MEMBERS = 1800  # of sweeps, which are counted apart from other runs
 MAX_COMMAND_BYTES = 4096
@@ -141,15 +142,28 @@ class ControlRun(msgspec.Struct, array_like=True, frozen=True, tag="run.control"
     budget: float | None = None
 
 
-Command: TypeAlias = CreateRun | CreateSweepMember | ClaimRun | SetCopies | ReportRun | ControlRun
-COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun)
+class AdoptRun(msgspec.Struct, array_like=True, frozen=True, tag="run.adopt"):
+    """Restore the dropped record of an ended run from one of its copies."""
+
+    run_id: str
+    spec: RunSpec
+    copy: Copy
+    status: Status
+    epoch: int
+    done: int = 0
+    score: float | None = None
+
+
+Command: TypeAlias = CreateRun | CreateSweepMember | ClaimRun | SetCopies | ReportRun | ControlRun | AdoptRun
+COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun, AdoptRun)
 
 
 class RunRecords:
-    """All records, in order of creation."""
+    """All records, in order of creation. Deleting a run moves its record to the end."""
 
     def __init__(self) -> None:
         self._by_id: dict[str, RunRecord] = {}
+        self._unfinished: dict[str, RunRecord] = {}
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -161,18 +175,37 @@ class RunRecords:
         """Return a record, or None."""
         return self._by_id.get(run_id)
 
+    def unfinished(self) -> list[RunRecord]:
+        """Return the queued, running and paused runs, in no particular order."""
+        return list(self._unfinished.values())
+
+    @property
+    def is_at_old_limit(self) -> bool:
+        """Whether a format without `AdoptRun` drops records, or may have."""
+        return len(self) >= MAX_RECORDS
+
     def check(self, command: Command) -> Refusal | None:
         """Return the rejection that the command would get in the current state, or None."""
         result = self._next(command)
         return refuse(command.run_id[:64], "run", result).refusal if isinstance(result, str) else None
 
-    def apply(self, command: Command) -> RunRecord | Refusal:
-        """Apply a command and return the updated record."""
+    def apply(self, command: Command, *, keeps_ended: bool = False) -> RunRecord | Refusal:
+        """Apply a command and return the updated record. keeps_ended: the state format has `AdoptRun`."""
         result = self._next(command)
         if isinstance(result, str):
             return refuse(command.run_id[:64], "run", result).refusal
-        self._by_id[result.run_id] = result
-        if len(self) > MAX_RECORDS:
+        if isinstance(command, AdoptRun):
+            records, created_ms = list(self), result.spec.created_ms
+            records.insert(next((at for at, one in enumerate(records) if one.spec.created_ms > created_ms), 0), result)
+            self._by_id = {one.run_id: one for one in records}
+        elif keeps_ended and result.status == "deleted":
+            del self._by_id[result.run_id]
+            if len(deleted := [one.run_id for one in self if one.status == "deleted"]) >= MAX_DELETED:
+                del self._by_id[deleted[0]]
+        self._by_id[result.run_id] = self._unfinished[result.run_id] = result
+        if result.status not in UNFINISHED:
+            del self._unfinished[result.run_id]
+        if not keeps_ended and len(self) > MAX_RECORDS:
             del self._by_id[next(one.run_id for one in self if one.status not in UNFINISHED)]
         return result
 
@@ -183,6 +216,7 @@ class RunRecords:
     def restore(self, data: bytes) -> None:
         """Replace all records with the result of `dump`. Raises msgspec.DecodeError."""
         self._by_id = {one.run_id: one for one in msgspec.msgpack.decode(data, type=list[RunRecord])}
+        self._unfinished = {one.run_id: one for one in self if one.status in UNFINISHED}
 
     def _next(self, command: Command) -> RunRecord | str:
         """Return the record after the command, or the reason for rejecting it."""
@@ -196,6 +230,11 @@ class RunRecords:
                 return "this run exists already"
             created = RunRecord(command.run_id, command.spec, command.copies, command.copies[0].node, command.budget)
             return self.why_full(command.run_id) or created
+        if isinstance(command, AdoptRun):
+            if record is not None or command.status in UNFINISHED:
+                return "only an ended run without a record can be adopted"
+            adopted = RunRecord(command.run_id, command.spec, (command.copy,), command.copy.node)
+            return replace(adopted, status=command.status, epoch=command.epoch, done=command.done, score=command.score)
         if record is None:
             return "there is no such run"
         if not isinstance(command, ControlRun):
@@ -215,7 +254,7 @@ class RunRecords:
         """Return why there is no room for `count` more unfinished runs like this one, or None."""
         is_member = bool(sweep_of(run_id))
         limit, kind = (MAX_UNFINISHED_MEMBERS, "members of sweeps") if is_member else (MAX_UNFINISHED, "runs")
-        unfinished = sum(bool(sweep_of(one.run_id)) == is_member for one in self if one.status in UNFINISHED)
+        unfinished = sum(bool(sweep_of(one)) == is_member for one in self._unfinished)
         if unfinished + count <= limit:
             return None
         return f"the mesh has {unfinished} unfinished {kind}; wait for one to end, or cancel one"

@@ -1,9 +1,10 @@
 """Detached runs: evaluations and optimizations that belong to the mesh rather than to a client or a node.
 
     api           submission and handles          submission    validation and upload
-    ownership     claims, failover and repair     copy_writer   fenced writes to both copies
+    ownership     claims and failover             copy_writer   fenced writes to both copies
     execution     runs the ordinary engine        placement     chooses the nodes that hold copies
     local_store   this node's run store           inputs        the stored form of options and examples
+    redundancy    repair, deletion and leaving
 
 The replicated record and its safety rules are in `consensus.machines.runs`.
 """

@@ -25,6 +25,7 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
 from meshnode.detached.ownership import Execute, RunOwnership
 from meshnode.detached.placement import Placement
+from meshnode.detached.redundancy import Redundancy
 from meshnode.detached.shipment import Shipment, Uploads
 from meshnode.detached.status import POLL_S, node_name, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
@@ -70,6 +71,7 @@ class DetachedRuns:
         for kind in (EVALUATION, OPTIMIZATION, SELECTION):
             self.register(kind, partial(execute, mesh, engine), RunHandle)
         self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
+        self.redundancy = Redundancy(mesh, self.store, self.placement, self.ownership, lambda: engine.mesh_id)
         self.follow_up = RunFollowUp(mesh, self.store, self.ownership)
 
     def register(self, kind: str, executor: Execute, handle: type[RunHandle]) -> None:
@@ -123,9 +125,17 @@ class DetachedRuns:
         """Return the handle of a record."""
         return self._handle(record.run_id, record.spec.kind)
 
-    async def list(self) -> Sequence[RunStatus]:
-        """Return the status of every detached run, newest first. Raises NoLeader if they are unknown."""
+    async def list(self, limit: int | None = None) -> Sequence[RunStatus]:
+        """Return the status of every detached run, newest first. Raises NoLeader if they are unknown.
+
+        limit: only this many, preferring the oldest unfinished runs, and then the newest of the others.
+        """
         records = await self._records()
+        if limit is not None:
+            unfinished = [one for one in reversed(records) if one.status in UNFINISHED]
+            unfinished.sort(key=lambda one: one.status not in ACTIVE)
+            chosen = {*[*unfinished, *(one for one in records if one.status not in UNFINISHED)][:limit]}
+            records = [one for one in records if one in chosen]
         spent = await spent_by_run(self._mesh, is_exact=False) if records else {}
         statuses = (
             self._handle(one.run_id, one.spec.kind)._status(

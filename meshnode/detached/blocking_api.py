@@ -45,9 +45,9 @@ class BlockingDetachedRuns:
         """Return the handle for an id, a name or "last"."""
         return BlockingRunHandle(self._run, self._run(self._runs.get(run)))
 
-    def list(self) -> Sequence[RunStatus]:
+    def list(self, limit: int | None = None) -> Sequence[RunStatus]:
         """Return the status of every detached run, newest first."""
-        return self._run(self._runs.list())
+        return self._run(self._runs.list(limit))
 
 
 class BlockingRunHandle:

@@ -18,7 +18,7 @@ import structlog
 
 from consensus.machines.runs import ClaimRun, Command, Copy, RunRecord, SetCopies
 from meshnode.detached.local_store import LocalStore
-from meshnode.detached.messages import WriteCopy
+from meshnode.detached.messages import LiveProgress, WriteCopy
 from meshnode.detached.placement import Placement
 from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, StorageError
 from meshnode.evaluation.request_rows import KIND as JOB
@@ -30,6 +30,8 @@ log = structlog.get_logger("meshnode.detached")
 WRITE_S = 10.0
 FENCE_S = 3.0  # short, because after a takeover the mirror is usually the dead owner
 RETRY_S = 1.0
+QUEUED_RETRY_S = 5.0
+BACKFILL_PARTS = 64  # per write
 LEASE_S = 1.0  # how long a write proves that no successor is spending
 MAX_CONFIRMATIONS = 3  # a link on which every write outlasts the lease must not stop the job
 
@@ -117,14 +119,14 @@ class CopyWriter:
         finally:
             self.waiting = None
 
-    async def maintain(self) -> None:
+    async def maintain(self, live: LiveProgress) -> None:
         """Replace lost mirrors until cancelled."""
         while self._failure is None:
             try:
                 await self.sync()
             except MeshError as error:
                 log.warning("cannot make a second copy of a run", run=self._run_id, error=str(error))
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(QUEUED_RETRY_S if live.is_queued else RETRY_S)
 
     async def sync(self) -> None:
         """Bring a second copy up to date, if any node can hold one."""
@@ -150,6 +152,26 @@ class CopyWriter:
         self.is_handed_over = True
         self.close()
 
+    async def drop_absent_mirror(self) -> None:
+        """Give up a mirror whose node is gone, without waiting for a write to it to time out."""
+        if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):
+            await self._drop_mirror()
+
+    async def give_away(self) -> None:
+        """Copy an inactive run to other nodes. Once two of them have it, this node's copy is no longer listed."""
+        if self._mirror is not None and self._placement.is_leaving(self._mirror.copy.node):
+            await self._drop_mirror()
+        if self._mirror is None:
+            await self.sync()
+        if (kept := self._mirror) is None or (third := await self._placement.second(kept.copy, self._own)) is None:
+            return
+        self.is_handed_over = True  # writes no longer reach `kept`, so none may follow
+        await self._recruit(third)
+        if self._mirror is not None:
+            await self._backfill(self._mirror, beside=kept.copy)
+        self.close()
+        await self._mesh.state.propose(ClaimRun(self._run_id, self._epoch, kept.copy))
+
     def check(self) -> None:
         """Raise StorageError if this writer has failed or was closed."""
         if self._failure is not None:
@@ -167,7 +189,7 @@ class CopyWriter:
                 self._mirror = _Mirror(copy, self._sequence, is_listed=False)
                 await self._send(self._mirror, Delta(run, creates=True))
 
-    async def _backfill(self, mirror: _Mirror) -> None:
+    async def _backfill(self, mirror: _Mirror, beside: Copy | None = None) -> None:
         """Copy the whole run to a mirror. Even a listed one may differ in writes that were in flight at a takeover."""
         sections: tuple[Section, ...] = ("parts", "rows", "history")
         for section in sections:
@@ -176,13 +198,14 @@ class CopyWriter:
                 after = reused - 1 if (reused := await self.store.reused_rows(self._run_id)) else after
             while after is not None and self._mirror is mirror:
                 async with self._writing:
-                    page = await self.store.read(self._run_id, section, after)
-                    await self._send(mirror, page)
+                    page = await self.store.read(self._run_id, section, after, BACKFILL_PARTS)
+                    if page.last is not None or section == "history":
+                        await self._send(mirror, page)
                 after = page.last
         async with self._writing:
             if self._mirror is mirror and not mirror.is_listed:
                 mirror.is_listed = True
-                await self._commit((self._own, mirror.copy))
+                await self._commit((beside or self._own, mirror.copy))
             mirror.is_synced = True
 
     async def _send(self, mirror: _Mirror | None, delta: Delta, timeout_s: float = WRITE_S) -> None:

@@ -25,6 +25,7 @@ from meshnode.models.limits.budget_refusals import has_room
 log = structlog.get_logger("meshnode.detached")
 
 CHECK_S = 1.0
+QUEUED_EVERY = 30  # jobs that wait for a slot are skipped in the other checks
 LONG_WAIT_S = 600.0
 
 
@@ -35,7 +36,8 @@ class RunFollowUp:
         self._mesh = mesh
         self._store = store
         self._ownership = ownership
-        self._settled: set[RunRecord] = set()  # nothing is left to do until they change
+        self._settled: dict[str, RunRecord] = {}  # nothing is left to do until they change
+        self._checks = 0
         self._deliveries: dict[str, tuple[str, asyncio.Task[None]]] = {}  # by run: the event and its task
 
     async def run(self) -> None:
@@ -57,17 +59,19 @@ class RunFollowUp:
         if not state.freshness.is_synced:  # after a restart, the records may be outdated
             return
         present = {one.node_id for one in self._mesh.members() if one.state in ("alive", "suspect")}
-        self._settled &= set(state.machine.runs)
+        self._checks += 1
+        queued = {run for run, one in self._ownership.progress.items() if one.is_queued and self._checks % QUEUED_EVERY}
         for record in state.machine.runs:
-            if record in self._settled:
+            if self._settled.get(record.run_id) is record or record.run_id in queued:
                 continue
             try:
                 is_responsible = record.owner == self._mesh.me.node_id or record.owner not in present
                 has_copy = is_responsible and record.has_copy_in((await self._store.identify()).id)
                 if not has_copy or record.status == "deleted":
                     self._stop_delivery(record.run_id)
+                    self._settled.pop(record.run_id, None)
                 elif await self._check(record):
-                    self._settled.add(record)
+                    self._settled[record.run_id] = record
             except MeshError as error:
                 log.debug("cannot follow up on a detached run", run=record.run_id, error=str(error))
 

@@ -10,6 +10,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from msgspec.structs import replace
+
 from meshnode.errors import Closed, ConfigError, StorageError
 from meshnode.storage import default_url
 from meshnode.storage.copies import Delta, Section, StoreInfo
@@ -27,6 +29,7 @@ class LocalStore:
     def __init__(self) -> None:
         self.url: str | None = None  # None: the user's default store
         self.info: StoreInfo | None = None
+        self.is_leaving = False
         self._store: SqlCopies | None = None
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="run store")
         self._is_closed = False
@@ -38,6 +41,16 @@ class LocalStore:
             await self.call(lambda _: None)
         assert self.info is not None
         return self.info
+
+    async def describe(self) -> StoreInfo:
+        """Return the store's identity, and whether it takes new copies."""
+        has_room = await self.call(lambda store: store.has_room())
+        return replace(await self.identify(), has_room=has_room, is_leaving=self.is_leaving)
+
+    async def reclaim(self, *, is_idle: bool) -> None:
+        """Return the space of deleted data to the disk, in steps between which other calls run."""
+        while await self.call(lambda store: store.reclaim(is_idle=is_idle)):
+            pass
 
     async def may_have_copies(self) -> bool:
         """Whether the store is open or has ever held a copy.
@@ -52,9 +65,9 @@ class LocalStore:
         """Apply a fenced write."""
         await self.call(lambda store: store.write(run_id, fence, delta))
 
-    async def read(self, run_id: str, section: Section, after: int = -1) -> Delta:
+    async def read(self, run_id: str, section: Section, after: int = -1, max_parts: int = 1) -> Delta:
         """Return the next page of a run's parts, rows or history."""
-        return await self.call(lambda store: store.read(run_id, section, after))
+        return await self.call(lambda store: store.read(run_id, section, after, max_parts))
 
     async def share_rows(self, run_id: str, source: str, limit: int) -> int:
         """Give a new run the rows of another, and return the last index; see `SqlCopies.share_rows`."""

@@ -74,6 +74,11 @@ class LiveProgress(msgspec.Struct):
     waiting_since: float | None = None
     is_stopping: bool = False
 
+    @property
+    def is_queued(self) -> bool:
+        """Whether the run waits for a slot. Hundreds may, so periodic checks of them are rare."""
+        return bool(self.details and self.details.get("queued"))
+
 
 class PollOwner(Request[LiveProgress | None], array_like=True, frozen=True):
     """Requests a run's progress; None if the node is not working on it. wake: act on the latest record first."""

@@ -1,4 +1,4 @@
-"""Claims detached runs, takes them over from silent owners, and repairs and deletes their copies.
+"""Claims detached runs, and takes them over from silent owners.
 
 Timeouts only decide when a node tries to claim. Safety comes from the record's epoch and the stores' fences.
 """
@@ -14,8 +14,7 @@ from typing import Any, Literal, TypeAlias
 import structlog
 
 from channels.text import readable
-from consensus.machines.ledger import NONE, Limit
-from consensus.machines.runs import ACTIVE, ClaimRun, ControlRun, Copy, ReportRun, RunRecord
+from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
@@ -29,7 +28,7 @@ from meshnode.detached.messages import (
     WriteCopy,
 )
 from meshnode.detached.placement import Placement
-from meshnode.detached.status import POLL_S, poll_owner
+from meshnode.detached.status import POLL_S
 from meshnode.detached.stored_status import StatusWriter
 from meshnode.errors import (
     AppError,
@@ -45,7 +44,7 @@ from meshnode.evaluation.wind_down import WindDown, current_wind_down
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
 from meshnode.models.limits.run_budget import account_of_run
-from meshnode.storage.copies import PRUNED, fence_of
+from meshnode.storage.copies import fence_of
 
 log = structlog.get_logger("meshnode.detached")
 
@@ -53,8 +52,8 @@ TICK_S = 0.5
 TAKEOVER_S = 5.0  # how long an owner may be silent
 REJOIN_S = 30.0  # how long a node that has just started may take to find a job's owner
 RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
-SWEEP_S = 2.0
-LOST_S = 20.0  # how long a node may be away before its copy of an inactive run is replaced
+AMEND_S = 20.0
+QUEUED_S = 20.0  # between polls of a live owner whose job waits for a slot
 PAUSE_GRACE_S = 30.0  # for the rows in flight at a pause or a drain, which would otherwise be paid for twice
 CANCEL_GRACE_S = 5.0
 MAX_REASON = 500
@@ -108,10 +107,10 @@ class RunOwnership:
         self._tasks: dict[str, asyncio.Task[None]] = {}  # by run: standing by for it, or owning it
         self._owned: dict[str, _Owned] = {}
         self.notified: dict[str, str] = {}
-        self._away_since: dict[str, float] = {}
+        self._queued: dict[RunRecord, float] = {}  # until when they need no standby
         self._is_open, self._opened_at = False, 0.0
         self._is_closed = False
-        mesh.serve(IdentifyStore, lambda _message, _caller: store.identify())
+        mesh.serve(IdentifyStore, lambda _message, _caller: store.describe())
         mesh.serve(ReadCopy, lambda message, _caller: store.read(message.run_id, message.section, message.after))
         mesh.serve(WriteCopy, self._on_write)
         mesh.serve(ShareRows, lambda one, _caller: store.share_rows(one.run_id, one.source, one.limit))
@@ -124,15 +123,6 @@ class RunOwnership:
         while True:
             self._reconcile()
             await asyncio.sleep(TICK_S)
-
-    async def sweep_copies(self) -> None:
-        """Repair and delete copies, until cancelled."""
-        while True:
-            await asyncio.sleep(SWEEP_S)
-            try:
-                await self._sweep()
-            except MeshError as error:
-                log.debug("cannot check the copies of runs", error=str(error))
 
     @property
     def progress(self) -> dict[str, LiveProgress]:
@@ -147,7 +137,7 @@ class RunOwnership:
         """Start to become the owner of an inactive run, and to update its copies."""
         self._start(record, self._own)
 
-    async def amend(self, record: RunRecord, write: Amend) -> bool:
+    async def amend(self, record: RunRecord, write: Amend, timeout_s: float | None = AMEND_S) -> bool:
         """Claim an inactive run in order to write to it, and return whether that has succeeded."""
         is_written = False
 
@@ -158,7 +148,7 @@ class RunOwnership:
 
         self._start(record, lambda seen: self._own(seen, write_once))
         if (task := self._tasks.get(record.run_id)) is not None:
-            await asyncio.wait([task], timeout=LOST_S)
+            await asyncio.wait([task], timeout=timeout_s)
         return is_written
 
     def drain(self) -> None:
@@ -180,6 +170,8 @@ class RunOwnership:
     async def _on_write(self, message: WriteCopy, _caller: Caller) -> bool:
         if (await self._store.identify()).id != message.store:
             raise StorageError("this node now uses another run store")
+        if self._store.is_leaving and message.delta.creates:
+            raise StorageError("this node is leaving the mesh")
         await self._store.write(message.run_id, message.fence, message.delta)
         return True
 
@@ -197,13 +189,17 @@ class RunOwnership:
     # Ownership.
 
     def _reconcile(self) -> None:
-        for record in self._mesh.state.machine.runs:
-            owned = self._owned.get(record.run_id)
-            if owned is None:
-                if record.status in ACTIVE and self._may_hold(record):
-                    self._start(record, self._stand_by)
-            else:
+        records, now = self._mesh.state.machine.runs, asyncio.get_running_loop().time()
+        for run_id, owned in self._owned.items():
+            if (record := records.get(run_id)) is not None:
                 owned.follow(record)
+        if self._queued:
+            alive = {one.node_id for one in self._mesh.members() if one.state == "alive"}
+            self._queued = {one: until for one, until in self._queued.items() if until > now and one.owner in alive}
+        for record in records.unfinished():
+            is_handled = record.run_id in self._tasks or record in self._queued
+            if record.status in ACTIVE and not is_handled and self._may_hold(record):
+                self._start(record, self._stand_by)
 
     def _may_hold(self, record: RunRecord) -> bool:
         """Return whether this node should be a standby for the run.
@@ -238,8 +234,11 @@ class RunOwnership:
         last_contact_at = clock()
         while record.owner != self._mesh.me.node_id and self._state_of(record.owner) not in ("dead", "left"):
             with suppress(MeshError):
-                if await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) is not None:
+                if live := await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S):
                     last_contact_at = clock()
+                    if live.is_queued:
+                        self._queued[record] = clock() + QUEUED_S
+                        return
             is_rejoining = clock() - self._opened_at < REJOIN_S and self._state_of(record.owner) == "unknown"
             if is_rejoining and record.spec.kind == JOB:
                 last_contact_at = clock()
@@ -279,11 +278,13 @@ class RunOwnership:
                     await writer.propose(lambda: ReportRun(record.run_id, record.epoch, status, reason, done, score))
                 must_back_off = status == "queued" and bool(reason)
             else:
+                await writer.drop_absent_mirror()
                 await writer.fence()
                 await stored.begin()
                 if amend is not None:
                     await amend(writer)
-                await writer.sync()
+                if not writer.is_handed_over:
+                    await writer.sync()
             await self._mesh.state.barrier("linearizable")  # avoids claiming the outdated record again
         finally:
             writer.close()
@@ -300,7 +301,7 @@ class RunOwnership:
             await stored.begin()
             current_wind_down.set(owned.wind_down)
             engine = asyncio.create_task(self._execute(record, writer, owned.progress))
-            helpers = (writer.maintain(), stored.watch(), owned.wind_down.cancel_when_finished(engine))
+            helpers = (writer.maintain(owned.progress), stored.watch(), owned.wind_down.cancel_when_finished(engine))
             tasks += [engine, *map(asyncio.create_task, helpers)]
             await asyncio.wait([engine])
             if engine.cancelled():
@@ -333,57 +334,6 @@ class RunOwnership:
         except MeshError:
             return ()
         return () if any(one.account == account_of_run(record.run_id) for one in refusals) else refusals
-
-    # Copies.
-
-    async def _sweep(self) -> None:
-        state = self._mesh.state
-        if not len(state.machine.runs) or not await self._store.may_have_copies():
-            return
-        info, fences = await self._store.identify(), await self._store.fences()
-        alive, now = {one.node_id for one in self._placement.candidates()}, asyncio.get_running_loop().time()
-        holders = {copy.node for record in state.machine.runs for copy in record.copies}
-        self._away_since = {node: self._away_since.get(node, now) for node in holders - alive}
-        for run_id, fence in fences.items():
-            if (record := state.machine.runs.get(run_id)) is None:
-                continue
-            account = account_of_run(run_id)
-            if (
-                record.status in ("done", "cancelled", "deleted")
-                and state.machine.ledger.rules(account) is not None
-                and not isinstance(await poll_owner(self._mesh, record), LiveProgress)  # no row is in flight
-            ):
-                await state.propose(Limit(account, NONE))
-            if record.status == "deleted":
-                await self._store.discard(run_id, PRUNED)
-            elif fence == PRUNED and record.status in ACTIVE and not record.has_copy_in(info.id):
-                await self._store.discard(run_id, PRUNED)  # pruning an outdated copy must not end the run
-            elif fence == PRUNED:
-                await state.propose(ControlRun(run_id, "cancel" if record.status in ACTIVE else "delete"))
-            elif not record.has_copy_in(info.id):
-                if len(record.copies) > 1:  # until then, an outdated copy is better than none
-                    await self._store.discard(run_id, fence_of(record.epoch, record.sequence))
-            elif record.status not in ACTIVE and not info.is_server and await self._needs_repair(record, info.id):
-                self.claim(record)
-                if (repair := self._tasks.get(run_id)) is not None:
-                    await asyncio.wait([repair], timeout=LOST_S)  # repair one run at a time, unless it is slow
-
-    async def _needs_repair(self, record: RunRecord, store: str) -> bool:
-        """Whether an inactive run's other copy needs replacing by this node, and a store is available for it."""
-        me = self._mesh.me.node_id
-        for copy in record.copies:
-            if copy != Copy(store, me) and not await self._is_lost(copy):
-                return False
-        return await self._placement.of(record).second(Copy(store, me)) is not None
-
-    async def _is_lost(self, copy: Copy) -> bool:
-        if copy.node in self._away_since:
-            return asyncio.get_running_loop().time() - self._away_since[copy.node] > LOST_S
-        for member in self._mesh.members():
-            if member.node_id == copy.node:
-                with suppress(MeshError):
-                    return (await self._placement.store_of(member)).id != copy.store
-        return False
 
 
 def is_final(error: MeshError) -> bool:

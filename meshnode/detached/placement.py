@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 
 from consensus.machines.formats import SINCE
 from consensus.machines.runs import Copy, CreateRun, RunRecord
@@ -18,6 +20,7 @@ from meshnode.storage.copies import StoreInfo
 FORMAT = SINCE[CreateRun]
 IDENTIFY_S = 10.0  # the first request loads the database library
 COOLDOWN_S = 10.0
+RECENT_S = 1.0  # for how long a store's report of its room is used
 
 
 class Placement:
@@ -26,7 +29,7 @@ class Placement:
     def __init__(self, mesh: Mesh, voters: Callable[[], Collection[str]] = tuple) -> None:
         self._voters = voters
         self._mesh = mesh
-        self._stores: dict[str, tuple[int, StoreInfo]] = {}  # by node, with its incarnation
+        self._stores: dict[str, tuple[int, StoreInfo, float]] = {}  # by node, with its incarnation and the time
         self._failed_at: dict[str, float] = {}
         self._code_tags: Mapping[str, str] | None = None
         self._preferred: Collection[str] = ()
@@ -74,23 +77,48 @@ class Placement:
             ),
         )
 
-    async def store_of(self, member: Member) -> StoreInfo:
-        """Return the identity of a node's store. Raises MeshError."""
-        known = self._stores.get(member.node_id)
-        if known is None or known[0] != member.incarnation:
+    async def store_of(self, member: Member, max_age_s: float = math.inf) -> StoreInfo:
+        """Return the description of a node's store. Raises MeshError."""
+        known, now = self._stores.get(member.node_id), asyncio.get_running_loop().time()
+        if known is None or known[0] != member.incarnation or now - known[2] >= max_age_s:
             info = await self._mesh.request(member.node_id, IdentifyStore(), timeout_s=IDENTIFY_S)
-            known = self._stores[member.node_id] = member.incarnation, info
+            known = self._stores[member.node_id] = member.incarnation, info, now
         return known[1]
 
-    async def second(self, first: Copy) -> Copy | None:
-        """Return the best location for a second copy, or None if no node has another working store."""
+    async def identify_all(self, max_age_s: float = math.inf) -> list[StoreInfo]:
+        """Return the stores of the candidates that respond."""
+
+        async def identify(member: Member) -> StoreInfo | None:
+            with suppress(MeshError):
+                return None if member.retiring else await self.store_of(member, max_age_s)
+            return None
+
+        return list(filter(None, await asyncio.gather(*map(identify, self.candidates()))))
+
+    def live_stores(self) -> dict[str, StoreInfo]:
+        """Return the candidates' stores by id, as far as they have been identified."""
+        return {known[1].id: known[1] for one in self.candidates() if (known := self._stores.get(one.node_id))}
+
+    def count_live(self, copies: Collection[Copy]) -> int:
+        """Return how many of a run's copies are reachable. A database server counts as two."""
+        stores, unknown = self.live_stores(), {one.node_id for one in self.candidates()} - self._stores.keys()
+        counts = (1 + stores[one.store].is_server if one.store in stores else one.node in unknown for one in copies)
+        return min(2, sum(counts))
+
+    def is_leaving(self, node: str) -> bool:
+        """Return whether a node has reported that it is handing over its copies."""
+        return node in self._stores and self._stores[node][1].is_leaving
+
+    async def second(self, *taken: Copy) -> Copy | None:
+        """Return the best location for one more copy, or None if no node has another working store with room."""
         now = asyncio.get_running_loop().time()
         for node in [node for node, at in self._failed_at.items() if now - at >= COOLDOWN_S]:
             del self._failed_at[node]
-        for member in self.candidates([first]):
-            if member.node_id != first.node and member.node_id not in self._failed_at:
+        for member in self.candidates(taken):
+            if all(member.node_id != one.node for one in taken) and member.node_id not in self._failed_at:
                 try:
-                    if (store := (await self.store_of(member)).id) != first.store:
+                    store = (await self.store_of(member)).id
+                    if all(store != one.store for one in taken) and (await self.store_of(member, RECENT_S)).accepts:
                         return Copy(store, member.node_id)
                 except MeshError:
                     self.avoid(member.node_id)
@@ -98,7 +126,8 @@ class Placement:
 
     def avoid(self, node: str) -> None:
         """Skip a node for a while after a failure."""
-        self._stores.pop(node, None)
+        if (known := self._stores.get(node)) is not None:
+            self._stores[node] = -1, *known[1:]  # no incarnation, so it is identified again
         self._failed_at[node] = asyncio.get_running_loop().time()
 
 

@@ -109,7 +109,7 @@ class StatusWriter:
         assert self._stored is not None, "call begin() first"
         clock, saved_at = WaitClock(time.time(), self._stored.progress), time.monotonic()
         while True:
-            await asyncio.sleep(WATCH_S)
+            await asyncio.sleep(SAVE_S if self._live.is_queued and self._live.waiting_since else WATCH_S)
             self._live.waiting_since = clock.update(time.time(), self._live)
             if time.monotonic() - saved_at >= SAVE_S or self._notified() not in (None, self._stored.notified):
                 saved_at = time.monotonic()

@@ -48,6 +48,7 @@ from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.state_precheck import BuildOnly
 from meshnode.programs.tasks.run_code import CODE
 from meshnode.storage.copies import Delta, Part, fence_of
+from meshnode.storage.growth_limit import FULL
 from meshnode.storage.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
 
@@ -168,7 +169,7 @@ class Submitter:
         run = replace(run, settings=run.settings | storable(marks))
         earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
         holders = () if earlier is None else earlier.copies
-        copies = await self._choose_copies((placement or self._placement).preferring(holders))
+        copies = list(await self._choose_copies((placement or self._placement).preferring(holders)))
         is_proposed = False
         try:
             await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
@@ -181,7 +182,7 @@ class Submitter:
             spec = spec if total is None else replace(spec, total=total())
             is_proposed = True
             create = CreateSweepMember if sweep_of(run.run_id) else CreateRun
-            await self._mesh.state.propose(create(run.run_id, spec, copies, budget_usd))
+            await self._mesh.state.propose(create(run.run_id, spec, tuple(copies), budget_usd))
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None
@@ -194,7 +195,7 @@ class Submitter:
             return self._mesh.request(copy.node, ShareRows(run_id, reused.run_id, limit))
 
         is_complete = any(copy.store == one.store for one in holders)  # a copy that is not listed may be outdated
-        return Destination(partial(self._upload, run_id, (copy,)), share if is_complete else None)
+        return Destination(partial(self._upload, run_id, [copy]), share if is_complete else None)
 
     async def _submit(
         self,
@@ -267,21 +268,30 @@ class Submitter:
         failure: MeshError = Unreachable("no node can store the run; run `meshnode up` on a host")
         for member in placement.candidates():
             try:
-                info = await placement.store_of(member)
+                info = await placement.store_of(member, 0.0)
             except MeshError as error:
                 failure = error
+                continue
+            if not info.accepts:
+                why = "it is leaving the mesh; use another host" if info.is_leaving else FULL
+                failure = StorageError(f"{member.name} cannot store the run: {why}")
                 continue
             first = Copy(info.id, member.node_id)
             second = None if info.is_server else await placement.second(first)
             return (first,) if second is None else (first, second)
         raise failure
 
-    async def _upload(self, run_id: str, copies: tuple[Copy, ...], delta: Delta) -> None:
-        for copy in copies:
+    async def _upload(self, run_id: str, copies: list[Copy], delta: Delta) -> None:
+        """Write to each copy. One that fails is removed from the list, and the run's owner later replaces it."""
+        for copy in tuple(copies):
             try:
                 await self._mesh.request(copy.node, WriteCopy(run_id, copy.store, fence_of(0), delta))
             except MeshError as error:
                 self._placement.avoid(copy.node)
+                if len(copies) > 1:
+                    copies.remove(copy)
+                    await request_all(self._mesh, [copy.node], AbortUpload(run_id), timeout_s=ABORT_S)
+                    continue
                 name = next((one.name for one in self._mesh.members() if one.node_id == copy.node), copy.node)
                 raise StorageError(f"{name} cannot store the run ({error}); fix that and submit again") from None
 

@@ -45,6 +45,7 @@ async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: Detac
     """Recover the files of inactive jobs that have a copy here, and delete expired workspaces, until cancelled."""
     clock, expired_at = asyncio.get_running_loop().time, -EXPIRE_S
     tried: set[str] = set()
+    deleted: set[str] = set()
     while True:
         await asyncio.to_thread(folders.collect)
         records = {one.run_id: one for one in mesh.state.machine.runs} if mesh.state.freshness.is_synced else {}
@@ -58,7 +59,8 @@ async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: Detac
                     tried.add(run_id)
             except MeshError as error:
                 log.debug("cannot recover the files of a job", run=run_id, error=str(error))
-        if clock() - expired_at >= EXPIRE_S:
-            deleted, expired_at = {run for run, one in records.items() if one.status == "deleted"}, clock()
+        before, deleted = deleted, {run for run, one in records.items() if one.status == "deleted"}
+        if deleted != before or clock() - expired_at >= EXPIRE_S:
+            expired_at = clock()
             await asyncio.to_thread(folders.expire, deleted.__contains__)
         await asyncio.sleep(SWEEP_S)

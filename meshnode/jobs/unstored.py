@@ -67,6 +67,8 @@ class UnstoredFolders:
         with suppress(OSError):  # `collect` tries again
             workspace.move(Path(link))
             workspace.attempt = 0
+        if _fills_disk(workspace.root, workspace.size()):  # only now, while its user is still told
+            workspace.remove()
         self.expire()
         return time.time() + RETAIN_S if workspace.root.exists() else None
 
@@ -82,7 +84,7 @@ class UnstoredFolders:
             size = workspace.size()
             is_due = time.time() - moved_at > RETAIN_S or is_deleted(link.name.rpartition("-")[0])
             is_exempt = workspace.attempt and time.time() - moved_at < RECOVERY_S
-            if is_due or (not is_exempt and (size > room or _fills_disk(workspace.root, size))):
+            if is_due or (not is_exempt and size > room):
                 workspace.remove()
             else:
                 room = max(0, room - size)

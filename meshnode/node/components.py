@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -12,6 +13,7 @@ from meshnode.jobs.api import Jobs
 from meshnode.models.service import Models
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.core_components import CoreComponents, Feature
+from meshnode.node.job_site import evict_caches_under_pressure
 from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.server.exposure import exposures
@@ -117,8 +119,17 @@ class _Runs(_NodeFeature):
             await asyncio.to_thread(parts.jobs.remove_leftovers)
             parts.supervisor.start("secrets of jobs", parts.jobs.maintain)
             parts.supervisor.start("detached runs", parts.detached.ownership.watch_records)
-            parts.supervisor.start("copies of runs", parts.detached.ownership.sweep_copies)
+            parts.supervisor.start("copies of runs", parts.detached.redundancy.maintain)
             parts.supervisor.start("follow-up of runs", parts.detached.follow_up.run)
+            if (root := parts.config.accept_apps) is not None:
+                parts.supervisor.start("caches of jobs", partial(evict_caches_under_pressure, root))
+
+    async def evacuate(self, *, force: bool) -> None:
+        if self._parts.config.role == "node":
+            await self._parts.detached.redundancy.hand_over(force=force)
+
+    def health(self) -> dict[str, Any]:
+        return {"copies": self._parts.detached.redundancy.health()} if self._parts.config.role == "node" else {}
 
     def withdraw(self) -> None:
         self._parts.detached.ownership.drain()

@@ -44,6 +44,9 @@ class Feature:
     async def start(self) -> None:
         """Start background tasks. The node has joined its mesh."""
 
+    async def evacuate(self, *, force: bool) -> None:
+        """Move data to other nodes before this one leaves for good. Unless forced, raise MeshError to refuse."""
+
     def withdraw(self) -> None:
         """Stop attracting work, because the node is about to leave."""
 

@@ -141,18 +141,22 @@ class CoreNode:
             stack=stack,
         )
 
-    async def leave(self) -> dict[str, Any]:
+    async def leave(self, *, force: bool = False) -> dict[str, Any]:
         """Leave the mesh for good: `retire`, then `drain`. Return the failure tolerance that remains."""
-        remaining = await self.retire()
+        remaining = await self.retire(force=force)
         await self.drain()
         return remaining
 
-    async def retire(self) -> dict[str, Any]:
-        """Give up this node's vote, the first step of `leave`. The last voter keeps it if no node can take over.
+    async def retire(self, *, force: bool = False) -> dict[str, Any]:
+        """Hand over this node's runs and vote, the first step of `leave`. The last voter keeps its vote if it must.
 
         Return the `durability`, `failure_tolerance` and `voters_down` of the mesh without this node, as in `status`.
         The result is empty if the node is already offline, or has no other node to leave behind.
+        Unless forced, raises Unreachable and keeps serving if no other node can take a run's only copy.
         """
+        if self._parts is not None and not self._left.is_set():
+            for feature in self._parts.features:
+                await feature.evacuate(force=force)
         self._serving = False
         self._leaving = True
         if self._parts is None or self._left.is_set():

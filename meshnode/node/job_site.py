@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.host.disk_reserve import is_nearly_full
 from meshnode.core.host.inherited_settings import HOST_SETTINGS
 from meshnode.core.host.user_directories import state_dir
+from meshnode.jobs.downloads import trim_downloads
 from meshnode.jobs.execution import Site
 from meshnode.mesh import Mesh
 from meshnode.models.service import Models
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
 
+PRESSURE_S = 5.0
 _MAX_VALUES_BYTES = 100_000  # Linux limits an environment variable to 128 KiB
 
 
@@ -51,6 +55,20 @@ def job_site(config: Config, mesh: Mesh, models: Models, variables: Variables, s
         mesh_variables=mesh_variables,
         known_secrets=known_secrets,
     )
+
+
+async def evict_caches_under_pressure(root: Path) -> None:
+    """Delete unused environments and downloads whenever their disk is nearly full, until cancelled."""
+
+    def evict() -> None:
+        ProjectCache(root / "cache").trim()
+        if is_nearly_full(root) and not any(root.glob("jobs/*")):  # a running job may be reading a download
+            trim_downloads(root / "downloads", 0)
+
+    while True:
+        await asyncio.sleep(PRESSURE_S)
+        if is_nearly_full(root):
+            await asyncio.to_thread(evict)
 
 
 def _encoded_values(variables: Variables) -> str:

@@ -169,7 +169,7 @@ class ServedNode(Protocol):
         """Evaluate a program; the result's `to_json()` is what `eval --json` prints."""
         ...
 
-    async def retire(self) -> dict[str, Any]:
+    async def retire(self, *, force: bool = False) -> dict[str, Any]:
         """Give up the node's vote, and return the failure tolerance that remains."""
         ...
 

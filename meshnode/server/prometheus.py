@@ -273,6 +273,11 @@ def _detached_runs(node: ServedNode) -> Iterator[Metric]:
         "Active detached runs whose coordinator is down, or which no node could start.",
         value=sum(one.status in ACTIVE and (one.owner not in alive or bool(one.reason)) for one in records),
     )
+    copies = node.detached.redundancy.health()
+    for name, which in (("one_copy", "only one"), ("unreachable", "no")):
+        yield GaugeMetricFamily(
+            f"meshnode_detached_runs_{name}", f"Detached runs with {which} reachable copy.", value=copies[name]
+        )
     waits = [one.waiting_since for one in node.detached.ownership.progress.values() if one.waiting_since is not None]
     yield GaugeMetricFamily(
         "meshnode_detached_run_wait_seconds",

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.disk_reserve import is_nearly_full
 from meshnode.core.host.private_files import private_opener
 
 T = TypeVar("T")
@@ -74,7 +75,7 @@ class DiskCache:
         (self._root / f"{name}.size").unlink(missing_ok=True)
 
     def trim(self) -> None:
-        """Remove unused entries that are incomplete or beyond the bound."""
+        """Remove unused entries that are incomplete, beyond the bound, or on a disk that is nearly full."""
         complete = []
         for lock in self._root.glob("*.lock"):
             marker = lock.with_suffix(".size")
@@ -84,7 +85,7 @@ class DiskCache:
                 self._evict(lock.stem, only_incomplete=True)
         total = sum(size for _, size, _ in complete)
         for _, size, name in sorted(complete):
-            if total > self._max_bytes and self._evict(name, only_incomplete=False):
+            if (total > self._max_bytes or is_nearly_full(self._root)) and self._evict(name, only_incomplete=False):
                 total -= size
 
     def _evict(self, name: str, *, only_incomplete: bool) -> bool:

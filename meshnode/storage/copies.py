@@ -45,6 +45,13 @@ class StoreInfo(msgspec.Struct, array_like=True, frozen=True):
 
     id: str
     is_server: bool = False
+    has_room: bool = True
+    is_leaving: bool = False  # the node that reports this
+
+    @property
+    def accepts(self) -> bool:
+        """Whether the store takes new copies."""
+        return self.has_room and not self.is_leaving
 
 
 def fence_of(epoch: int, sequence: int = 0) -> int:

@@ -1,4 +1,4 @@
-"""Keeps an SQLite run store out of its disk's reserve."""
+"""Keeps an SQLite run store out of its disk's reserve, and returns the space of deleted runs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ ADVICE = "free disk space, or delete runs with `meshnode runs prune`"
 FULL = f"the disk is full, or has only its reserve for Raft logs left; {ADVICE}"
 
 _STEP_BYTES = 256 << 10  # the limit is rounded, so that it seldom changes
+_MIN_BYTES = 1 << 20
+_VACUUM_BYTES = 8 << 20  # per step
+_CONVERT_SHARE = 0.05  # of a file that must be free before rewriting it is worthwhile
 _UNLIMITED_BYTES = 16 << 30  # more than one transaction writes
 
 
@@ -40,10 +43,31 @@ class SqliteGrowthLimit:
         if (pages := max(1, int(limit) // self._page_bytes)) != self._pages:
             self._pages = pages
             self._connection.execute(f"PRAGMA max_page_count = {pages}").fetchone()
-            if room < size:  # some builds overwrite a deleted run, which takes as much space in the WAL
-                self._connection.execute("PRAGMA secure_delete = FAST").fetchone()
 
-    def can_vacuum(self) -> bool:
-        """Return whether the disk has room for the two copies of the data that VACUUM writes."""
-        (pages,) = self._connection.execute("PRAGMA page_count").fetchone()
-        return bool(2 * (pages * self._page_bytes - reusable_bytes(self._connection)) < room_bytes(self._file))
+    def has_room(self) -> bool:
+        """Return whether a new run is likely to fit."""
+        return max(0, room_bytes(self._file)) / 2 + reusable_bytes(self._connection) >= _MIN_BYTES
+
+    def reclaim(self, *, is_idle: bool) -> bool:
+        """Release some free pages, and return whether more remain. Call outside a transaction.
+
+        is_idle: writers can wait while the file of an earlier release is converted, which rewrites it once.
+        """
+        free, size = reusable_bytes(self._connection), self._pragma("page_count") * self._page_bytes
+        is_due = free > (0 if is_idle else _MIN_BYTES)
+        if is_due and self._pragma("auto_vacuum"):
+            step = min(_VACUUM_BYTES, room_bytes(self._file, reserves=0) / 4)  # moved pages pass through the WAL
+            self._connection.executescript(f"PRAGMA incremental_vacuum({max(1, int(step) // self._page_bytes)})")
+        elif is_idle and free > size * _CONVERT_SHARE and 2 * (size - free) < room_bytes(self._file):
+            self._connection.executescript("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")
+        if is_due or is_idle:
+            timeout_ms = self._pragma("busy_timeout")
+            self._pragma("busy_timeout = 0")  # another program's reader must not hold up the store
+            try:
+                self._pragma("wal_checkpoint(TRUNCATE)")
+            finally:
+                self._pragma(f"busy_timeout = {timeout_ms}")
+        return 0 < reusable_bytes(self._connection) < free
+
+    def _pragma(self, text: str) -> int:
+        return int(self._connection.execute(f"PRAGMA {text}").fetchone()[0])

@@ -7,7 +7,7 @@ runs stay until the user prunes them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from meshnode.storage.run_liveness import may_be_active
 from meshnode.storage.runs import Run, Runs
@@ -25,10 +25,12 @@ def prune(
     max_bytes: int | None = None,
     may_go: Callable[[Run], bool] | None = None,
     dry: bool = False,
+    statuses: Mapping[str, str] | None = None,
 ) -> list[tuple[Run, int]]:
     """Delete runs older than `older_than_s`, then the oldest until the rest fit in `max_bytes`.
 
     may_go: selects the runs to consider; None for all. dry: report without deleting. Active runs are never deleted.
+    statuses: those of detached runs, by id. Without one, a stopped copy may be of a paused run, and stays.
     Returns (run, size in bytes) pairs, oldest first.
     """
     now = time.time()
@@ -39,7 +41,7 @@ def prune(
         if older_than_s is None:
             return []
         before = now - older_than_s  # called after every evaluation, so avoid loading newer runs
-    ended = [run for run in runs.list_runs(limit=EVERY_RUN, before=before) if not may_be_active(run)]
+    ended = [run for run in runs.list_runs(limit=EVERY_RUN, before=before) if _has_ended(run, statuses or {})]
     oldest_first = [run for run in reversed(ended) if may_go is None or may_go(run)]
     sizes = runs.sizes([run.run_id for run in oldest_first])
     left = sum(sizes.values())
@@ -53,6 +55,12 @@ def prune(
         if not dry:
             runs.delete_run(run.run_id)
     return gone
+
+
+def _has_ended(run: Run, statuses: Mapping[str, str]) -> bool:
+    if run.settings.get("detached"):
+        return statuses.get(run.run_id, run.state) in ("done", "failed", "cancelled")
+    return not may_be_active(run)
 
 
 def prune_autosaved(runs: Runs) -> None:

@@ -10,7 +10,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -23,6 +23,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.errors import InvalidInput
 from meshnode.storage import shared_rows
 from meshnode.storage.copies import PRUNED
+from meshnode.storage.growth_limit import SqliteGrowthLimit
 from meshnode.storage.runs import (
     MAX_INDEX,
     PAGE_ROWS,
@@ -91,6 +92,7 @@ _finished = sa.Table(
     sa.Column("failed", sa.Boolean, nullable=False),
     sa.Column("outcome", sa.LargeBinary, nullable=False),
 )
+_FIND_RUN = sa.select(_runs).where(_runs.c.run_id == sa.bindparam("run"))
 _UPSERT_FINISHED = (
     'INSERT INTO meshnode_finished (run_id, "index", digest, score, failed, outcome) VALUES {} '
     'ON CONFLICT (run_id, "index") DO UPDATE SET '
@@ -129,6 +131,7 @@ class SqlRuns(Runs):
         self._is_open = True
         self._name = self._engine.url.render_as_string(hide_password=True)
         self._lock = threading.Lock()  # SQLite writes one at a time anyway, and in memory there is one connection
+        self._transaction = threading.local()
         self._was_reached = False
         try:
             self._run(lambda connection: _migrate(connection, migrations, self._name))
@@ -276,13 +279,13 @@ class SqlRuns(Runs):
 
     def size(self, run_id: str) -> int:
         """Return a run's approximate size in bytes."""
-        return sum(int(size_bytes) for _, size_bytes in self._read(run_id, *_measure([run_id])))
+        return self.sizes([self.load_run(run_id).run_id])[run_id]
 
     def sizes(self, run_ids: Sequence[str]) -> dict[str, int]:
         """Return the approximate sizes of several runs; 0 for unknown ones."""
         sizes = dict.fromkeys(run_ids, 0)
         for at in range(0, len(run_ids), SIZE_BATCH):
-            for run_id, size_bytes in self._run(partial(_rows_of, _measure(run_ids[at : at + SIZE_BATCH]))):
+            for run_id, size_bytes in self._run(partial(_measure, run_ids[at : at + SIZE_BATCH])):
                 sizes[run_id] += int(size_bytes)
         return sizes
 
@@ -307,17 +310,24 @@ class SqlRuns(Runs):
         self._run(find_and_delete, again=partial(_delete, run_id=run_id))
 
     def shrink(self) -> None:
-        """Vacuum an SQLite file, if its disk has room for that. Otherwise new runs reuse the space, as on a server."""
-        if self._engine.dialect.name == "sqlite":
-            try:
-                with self._lock, self._engine.connect() as connection:
-                    driver = connection.connection.driver_connection
-                    assert driver is not None
-                    if (limit := growth_limit(connection)) is None or limit.can_vacuum():
-                        driver.execute("VACUUM")  # not within a transaction, which the engine would begin
-                    driver.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # or a running node would keep the files large
-            except (SQLAlchemyError, sqlite3.Error) as error:
-                raise StorageError(f"{self._name}: {first_line(error)}") from None
+        """Return an SQLite file's free space to the disk. A database server reuses it by itself."""
+        while self.reclaim(is_idle=True):
+            pass
+
+    def reclaim(self, *, is_idle: bool) -> bool:
+        """Take one step of `shrink`, and return whether more remain; see `SqliteGrowthLimit.reclaim`."""
+        return bool(self._on_file(lambda file: file.reclaim(is_idle=is_idle)))
+
+    def has_room(self) -> bool:
+        """Return False if the store's disk is known to be full."""
+        return self._on_file(SqliteGrowthLimit.has_room) is not False
+
+    def _on_file(self, work: Callable[[SqliteGrowthLimit], T]) -> T | None:
+        try:
+            with self._lock, self._engine.connect() as connection:
+                return None if (file := growth_limit(connection)) is None else work(file)
+        except (SQLAlchemyError, sqlite3.Error) as error:
+            raise StorageError(f"{self._name}: {first_line(error)}") from None
 
     def close(self) -> None:
         """Close all connections."""
@@ -333,9 +343,7 @@ class SqlRuns(Runs):
 
     def _replace(self, connection: Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
         if rows:
-            insert = self._upsert(table)
-            values = {column.name: insert.excluded[column.name] for column in table.c if not column.primary_key}
-            connection.execute(insert.on_conflict_do_update(index_elements=list(table.primary_key), set_=values), rows)
+            connection.execute(_replacement(table), rows)
 
     def _upsert(self, table: sa.Table) -> Any:
         # ON CONFLICT needs the dialect's `insert`; both dialects have the same API.
@@ -344,7 +352,7 @@ class SqlRuns(Runs):
         return sqlite.insert(table)
 
     def _find(self, connection: Connection, run_id: str) -> Run:
-        row = connection.execute(sa.select(_runs).where(_runs.c.run_id == run_id)).first()
+        row = connection.execute(_FIND_RUN, {"run": run_id}).first()
         if row is None:
             raise no_such_run(run_id, self._newest(connection, 5))
         return _to_run(row)
@@ -381,11 +389,15 @@ class SqlRuns(Runs):
         """Run `work` in one transaction, retrying if the connection is lost.
 
         The lost attempt may have committed. again: used for retries if `work` is not idempotent.
+        A nested call joins the outer one's transaction.
         """
+        if (outer := getattr(self._transaction, "connection", None)) is not None:
+            return work(outer)
         until, backoff_s = time.monotonic() + RETRY_S, 0.05
         while True:
             try:
                 with self._lock, self._engine.begin() as connection:
+                    self._transaction.connection = connection
                     return work(connection)
             except IntegrityError:
                 raise
@@ -393,6 +405,8 @@ class SqlRuns(Runs):
                 # A server that was never reached is more likely misconfigured than down.
                 if not self._was_reached or not is_lost(error) or time.monotonic() + backoff_s > until:
                     raise StorageError(f"{self._name}: {first_line(error)}") from None
+            finally:
+                self._transaction.connection = None
             work = again or work
             time.sleep(backoff_s)
             backoff_s = backoff_delay(backoff_s, 1.0)
@@ -413,6 +427,14 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
         for statement in step:
             connection.execute(statement)
     connection.execute(_version.update().values(version=len(migrations)))
+
+
+@cache
+def _replacement(table: sa.Table) -> sa.TextClause:
+    """Return an upsert as text, because building SQLAlchemy's own takes longer than a small write."""
+    keys = table.primary_key.columns.keys()
+    changes = ", ".join(f"{one.name} = excluded.{one.name}" for one in table.c if one.name not in keys)
+    return sa.text(f"{table.insert()} ON CONFLICT ({', '.join(keys)}) DO UPDATE SET {changes}")
 
 
 def _put_finished(connection: Connection, run_id: str, rows: Sequence[Finished], *, replaces_all: bool) -> None:
@@ -450,20 +472,21 @@ def _lock_run(connection: Connection, run_id: str) -> None:
     connection.execute(sa.select(_runs.c.run_id).filter_by(run_id=run_id).with_for_update())
 
 
-def _measure(run_ids: Sequence[str]) -> list[sa.Select[Any]]:
-    """Build one query per table for (run id, approximate bytes)."""
+def _measure(run_ids: Sequence[str], connection: Connection) -> list[Any]:
+    """Return (run id, approximate bytes) for each table."""
     queries = []
     for table, blob, overhead in (
         (_finished, _finished.c.outcome, 80),
         (_checkpoints, _checkpoints.c.state, 80),
         (_points, None, 60),
+        *([(_parts, _parts.c.data, 80)] if sa.inspect(connection).has_table(_parts.name) else []),
     ):
         size_bytes = sa.func.count() * overhead
         if blob is not None:
             size_bytes += sa.func.sum(sa.func.length(blob))
         columns: list[sa.ColumnElement[Any]] = [table.c.run_id, size_bytes]
         queries.append(sa.select(*columns).where(table.c.run_id.in_(run_ids)).group_by(table.c.run_id))
-    return queries
+    return _rows_of(queries, connection)
 
 
 def _rows_of(queries: Sequence[sa.Select[Any]], connection: Connection) -> list[Any]:

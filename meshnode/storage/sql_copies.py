@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 import sqlalchemy as sa
@@ -16,10 +17,18 @@ from sqlalchemy.engine import Connection
 from meshnode.errors import StorageError
 from meshnode.storage import shared_rows, sql
 from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
-from meshnode.storage.runs import MAX_INDEX
+from meshnode.storage.runs import MAX_INDEX, page_indexes
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
 _ADVANCE_FENCE = sa.text("UPDATE meshnode_fences SET fence = :token WHERE run_id = :run AND fence <= :token")
+_FENCE = sa.text("SELECT fence FROM meshnode_fences WHERE run_id = :run")
+_PARTS = (
+    sa.select(sql._parts.c.number, sql._parts.c.data)
+    .where(sql._parts.c.run_id == sa.bindparam("run"), sql._parts.c.number > sa.bindparam("after"))
+    .order_by(sql._parts.c.number)
+    .limit(sa.bindparam("limit"))
+)
+_PART_SIZES = _PARTS.with_only_columns(sql._parts.c.number, sa.func.length(sql._parts.c.data))
 _LABEL = sa.text(
     "SELECT set_config('application_name', :label, true), "
     "set_config('idle_in_transaction_session_timeout', '30s', true)"
@@ -93,26 +102,34 @@ class SqlCopies(sql.SqlRuns):
 
         return self._run(share)
 
-    def read(self, run_id: str, section: Section, after: int) -> Delta:
+    def read(self, run_id: str, section: Section, after: int, max_parts: int = 1) -> Delta:
         """Return the next page of a run's parts, rows or history.
 
         Raises StorageError unless the store has a copy of this detached run.
         """
-        if self.fences(run_id).get(run_id, PRUNED) == PRUNED:
-            raise StorageError(f"this node has no copy of run {run_id}")
-        return self.read_page(run_id, section, after)
 
-    def read_page(self, run_id: str, section: Section, after: int) -> Delta:
+        def read(connection: Connection) -> Delta:
+            if connection.execute(_FENCE, {"run": run_id}).scalar() in (None, PRUNED):
+                raise StorageError(f"this node has no copy of run {run_id}")
+            return self.read_page(run_id, section, after, max_parts)
+
+        return self._run(read)
+
+    def read_page(self, run_id: str, section: Section, after: int, max_parts: int = 1) -> Delta:
         """Like `read`, for any run. Raises InvalidInput if there is no such run."""
         if section == "history":
             last = self.load_checkpoint(run_id)
             return Delta(self.load_run(run_id), points=self.load_history(run_id), checkpoints=[last] if last else [])
         if section == "parts":
-            parts = sql._parts.c
-            query = sa.select(parts.number, parts.data).where(parts.run_id == run_id, parts.number > after)
-            found = self._read(run_id, query.order_by(parts.number).limit(1))
-            return Delta(parts=[Part(number, bytes(data)) for number, data in found])
+            return Delta(parts=self._run(partial(self._read_parts, run_id, after, max_parts)))
         return Delta(rows=self.load_page(run_id, after, MAX_INDEX, None))
+
+    def _read_parts(self, run_id: str, after: int, limit: int, connection: Connection) -> list[Part]:
+        self._find(connection, run_id)
+        wanted = {"run": run_id, "after": after, "limit": limit}
+        if limit > 1:
+            wanted["limit"] = len(page_indexes(connection.execute(_PART_SIZES, wanted).all()))
+        return [Part(number, bytes(data)) for number, data in connection.execute(_PARTS, wanted)]
 
     def put_copy(self, run_id: str, fence: int, parts: Sequence[Part]) -> None:
         """Store a copy's fence and parts unconditionally, as from a backup."""
@@ -126,7 +143,7 @@ class SqlCopies(sql.SqlRuns):
     def fences(self, run_id: str | None = None) -> dict[str, int]:
         """Return the fencing token of one copy or of all, by run id."""
         query = sa.select(sql._fences) if run_id is None else sa.select(sql._fences).filter_by(run_id=run_id)
-        return self._run(lambda connection: {row.run_id: row.fence for row in connection.execute(query)})
+        return self._run(lambda connection: {row[0]: row[1] for row in connection.execute(query).all()})
 
     def discard(self, run_id: str, fence: int) -> None:
         """Delete this copy completely, unless it was written with a higher fencing token."""
@@ -145,6 +162,8 @@ class SqlCopies(sql.SqlRuns):
             if connection.dialect.name == "sqlite":
                 connection.exec_driver_sql("PRAGMA secure_delete = ON")
             connection.execute(sql._parts.delete().filter_by(run_id=run_id, number=number))
+            if connection.dialect.name == "sqlite":
+                connection.exec_driver_sql("PRAGMA secure_delete = FAST")
 
         self._run(erase)
 

@@ -30,6 +30,10 @@ from meshnode.storage.growth_limit import FULL, SqliteGrowthLimit
 
 BUSY_S = 30  # how long to wait for another process's write to SQLite
 BUSY_PAUSE_S = 0.01
+_PRAGMAS = (
+    *("synchronous = FULL", "fullfsync = ON", "foreign_keys = ON", f"journal_size_limit = {8 << 20}"),
+    "secure_delete = FAST",  # some builds overwrite a deleted run, which takes as much space in the WAL
+)
 _POSTGRES: dict[str, Any] = {
     "prepare_threshold": None,
     "connect_timeout": 10,  # seconds
@@ -136,7 +140,9 @@ def _set_up_sqlite(connection: Any, record: Any) -> None:
     connection.isolation_level = None  # the driver's BEGIN is too late for DDL; see `_begin_sqlite`
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
-    for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "fullfsync = ON", "foreign_keys = ON"):
+    if file and not Path(file).stat().st_size:  # it takes effect only before the first write
+        _execute_with_retry(connection, "PRAGMA auto_vacuum = INCREMENTAL")
+    for pragma in (f"journal_mode = {mode}", *_PRAGMAS):
         _execute_with_retry(connection, f"PRAGMA {pragma}")
     if file:
         record.info["growth limit"] = SqliteGrowthLimit(connection, Path(file))

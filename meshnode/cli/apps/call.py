@@ -12,6 +12,7 @@ from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.node.leaving import force_option, retire
 from meshnode.core.host.node_registry import LocalNode, process_start, running
 from meshnode.core.text.parse_values import json_or_text
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
@@ -49,19 +50,20 @@ def call(
 
 
 @click.command()
+@force_option
 @mesh_options
 @json_option
-def leave(node: MeshConnection, as_json: bool) -> None:
+def leave(force: bool, node: MeshConnection, as_json: bool) -> None:
     """Retire a node from the mesh and stop it.
 
-    The node gives up its vote and finishes its tasks. The command reports how many failures the remaining voters
+    The node hands over its runs and vote, and finishes its tasks. The command reports how many failures the voters
     tolerate. For a restart or maintenance, send SIGTERM instead: a server then keeps its vote.
     """
     found = node.own_node()
     started = found.pid and process_start(found.pid)
     settings = get(found, "/config")["values"]
     limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
-    leaving = post(found, "/leave")
+    leaving = retire(found, force=force)
     remaining = {key: leaving[key] for key in ("durability", "failure_tolerance", "voters_down") if key in leaving}
     if leaving.get("durability") and not as_json:  # print now: in a container, this command ends with the node
         print_status(f"without {leaving['leaving']}, {leaving['durability']}")

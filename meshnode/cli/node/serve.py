@@ -18,13 +18,14 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.node.startup_hints import port_conflict_hint, reject_http_seeds, startup_warnings
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.directory_lock import refuse_if_in_use
+from meshnode.core.host.disk_reserve import room_bytes
 from meshnode.core.host.node_registry import registered, running
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.logs import configure_logs
 from meshnode.core.runtime.event_loop import run
 from meshnode.core.runtime.garbage_collection import tune_for_serving
-from meshnode.errors import ConfigError, MeshError
+from meshnode.errors import ConfigError, MeshError, StorageFull
 from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
 from meshnode.state.wal.disaster_recovery import forget
@@ -39,6 +40,8 @@ THREADS_S = 3.0
 HINT_DELAY_S = 1.0
 #: How long a full log pipe may block the event loop.
 LOG_TIMEOUT_S = 0.1
+#: The free space at which a node that a full disk has stopped starts again, and how often it is checked.
+RESTART_BYTES, RESTART_S = 4 << 20, 2.0
 
 
 def serve(config: Config, log_format: LogFormat, registration: Path | None = None) -> None:
@@ -64,7 +67,7 @@ async def _serve(config: Config, registration: Path | None) -> None:
     try:
         reject_http_seeds(config.seeds, running())
         former_peer: str | None = None
-        while (former_peer := await _run_node(config, former_peer, stop_requested, registration)) is not None:
+        while (former_peer := await _outlast_full_disk(config, former_peer, stop_requested, registration)) is not None:
             if config.ready_file is not None:
                 clear_ready_file(config.ready_file)
             if config.data_dir is not None:
@@ -73,10 +76,35 @@ async def _serve(config: Config, registration: Path | None) -> None:
         # The arguments were valid but a resource, such as a port, is unavailable: not a usage error.
         is_taken = isinstance(error.__context__, AddressInUse)
         raise MeshError(f"{error}{port_conflict_hint(running()) if is_taken else ''}") from None
+    finally:
+        _schedule_forced_exit()
+
+
+async def _outlast_full_disk(
+    config: Config, former_peer: str | None, stop_requested: asyncio.Event, registration: Path | None
+) -> str | None:
+    """Like `_run_node`. The node of `meshnode up` may have no supervisor, so it restarts itself once there is room."""
+    has_served = asyncio.Event()
+    while not stop_requested.is_set():
+        try:
+            return await _run_node(config, former_peer, stop_requested, registration, has_served)
+        except StorageFull:
+            if registration is None or config.data_dir is None or not has_served.is_set():
+                raise
+        structlog.get_logger("meshnode.start").warning("the disk is full; the node starts again once it has room")
+        while not stop_requested.is_set():
+            await _first_of(stop_requested.wait(), asyncio.sleep(RESTART_S))
+            if room_bytes(config.data_dir, reserves=0) >= RESTART_BYTES:
+                break
+    return None
 
 
 async def _run_node(
-    config: Config, former_peer: str | None, stop_requested: asyncio.Event, registration: Path | None
+    config: Config,
+    former_peer: str | None,
+    stop_requested: asyncio.Event,
+    registration: Path | None,
+    has_served: asyncio.Event,
 ) -> str | None:
     """Run one node. Return a former peer's address if another node should replace it and join that peer."""
     node, rejoining = Node(config), asyncio.Event()
@@ -88,6 +116,7 @@ async def _run_node(
         progress.cancel()
         if starting.done():
             await starting
+            has_served.set()
             # By then, nodes started together have discovered each other.
             hint_timer = asyncio.get_running_loop().call_later(HINT_DELAY_S, _log_startup_hints, node)
             try:
@@ -99,10 +128,7 @@ async def _run_node(
             await asyncio.wait([starting])
     finally:
         await node.stop()
-        is_final = stop_requested.is_set() or not rejoining.is_set() or sys.exc_info()[0] is not None
-        if is_final:
-            _schedule_forced_exit()
-    return None if is_final else node.former_mesh.seed
+    return None if stop_requested.is_set() or not rejoining.is_set() else node.former_mesh.seed
 
 
 def _schedule_forced_exit() -> None:

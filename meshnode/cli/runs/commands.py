@@ -19,7 +19,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.report import held_out_pairs, print_trials
 from meshnode.cli.runs import control as run_control
-from meshnode.cli.runs.lookup import load_run, newest_runs
+from meshnode.cli.runs.lookup import detached_statuses, load_run, newest_runs
 from meshnode.cli.runs.rescore import rescore
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.money import amount
@@ -193,7 +193,7 @@ def export(run: str, out: Path, url: str | None, node: MeshConnection, as_json: 
 @runs_option
 @json_option
 def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: str | None, as_json: bool) -> None:
-    """Delete old runs with all their rows."""
+    """Delete old runs with their rows and files. Unfinished jobs stay."""
     from pydantic import ByteSize, TypeAdapter, ValidationError
 
     from meshnode.storage.pruning import prune as forget
@@ -206,8 +206,8 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
         raise click.BadParameter(f"{max_size!r} is not a size; write 500MB or 2GiB", param_hint="--max-size") from None
     age_s = None if older_than is None else older_than * 24 * 3600
     with _store(url) as store:
-        deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run)
-        if deleted and not dry_run:
+        deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run, statuses=detached_statuses())
+        if not dry_run:
             store.shrink()
     if as_json:
         print_json([{**_plain(run), "bytes": size} for run, size in deleted])

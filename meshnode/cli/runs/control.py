@@ -30,13 +30,18 @@ from meshnode.cli.runs.detached import format_run_spend, format_score, print_run
 from meshnode.cli.runs.lookup import name_owner
 from meshnode.errors import InvalidInput, MeshError, error_of
 
+LISTED = 15
+
 
 @click.command()
 @click.argument("run", required=False)
+@click.option(
+    "--limit", metavar="N", type=click.IntRange(1), help=f"How many runs to list [{LISTED}; all with --json]."
+)
 @mesh_options
 @json_option
-def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
-    """Show the progress of one detached run, or of all."""
+def status(run: str | None, limit: int | None, node: MeshConnection, as_json: bool) -> None:
+    """Show the progress of one detached run, or of the unfinished and the newest."""
     if run is not None and (attached := attached_run(run, node)) is not None:
         _print_attached(_attached_status(attached, node), as_json=as_json)
     elif run is not None:
@@ -45,7 +50,7 @@ def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
         if not as_json and (found["progress"] or {}).get("trials"):
             print_view(found["program"], found["progress"])
     elif as_json:
-        print_json(get(node, "/detached-runs"))
+        print_json(get(node, "/detached-runs" + (f"?limit={limit}" if limit else "")))
     else:
         columns = (
             "run",
@@ -60,10 +65,11 @@ def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
             "owner",
             "reason",
         )
-        runs = (
-            one | {"score": format_score(one), "spent": format_run_spend(one)} for one in get(node, "/detached-runs")
-        )
+        listed = get(node, f"/detached-runs?limit={limit or LISTED}")
+        runs = (one | {"score": format_score(one), "spent": format_run_spend(one)} for one in listed)
         print_table(columns, ([one.get(key.lstrip("#")) for key in columns] for one in runs))
+        if limit is None and len(listed) == LISTED:
+            print_status("--limit N lists more")
 
 
 @click.command()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import click
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.connection.http_client import get
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.errors import InvalidInput, Unreachable
+from meshnode.core.host.node_registry import running
+from meshnode.errors import InvalidInput, MeshError, Unreachable
 
 if TYPE_CHECKING:
     from meshnode.runs import StoredRun
@@ -65,3 +68,12 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
         # The mesh's record of a run replaces this machine's copy.
         found = sorted({run.run_id: run for run in found}.values(), key=attrgetter("created"), reverse=True)
     return found[:limit]
+
+
+def detached_statuses() -> dict[str, str]:
+    """Return the statuses of the detached runs in the meshes of this machine's nodes, by id."""
+    statuses = {}
+    for node in {one.mesh_id: one for one in running()}.values():
+        with suppress(MeshError):
+            statuses |= {one["run"]: one["status"] for one in get(node, "/detached-runs", timeout_s=60.0)}
+    return statuses

@@ -13,7 +13,8 @@ import click
 
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status
-from meshnode.cli.connection.http_client import get, post
+from meshnode.cli.connection.http_client import get
+from meshnode.cli.node.leaving import force_option, refuse_if_runs_are_stored, retire
 from meshnode.cli.setup.background import (
     changes_since_start,
     node_pid,
@@ -182,8 +183,9 @@ def join(
 
 @click.command()
 @click.option("--leave", is_flag=True, help="Also leave the mesh for good, so that this machine can join another.")
+@force_option
 @json_option
-def down(leave: bool, as_json: bool) -> None:
+def down(leave: bool, force: bool, as_json: bool) -> None:
     """Stop this machine's background node.
 
     It first finishes its tasks, and its jobs move to other hosts. It stays stopped after a reboot. The setup stays
@@ -193,7 +195,9 @@ def down(leave: bool, as_json: bool) -> None:
     if saved is None:
         raise MeshError("no mesh is saved here, so there is no node to stop; `meshnode leave` stops one from `start`")
     node = serving_node(saved)
-    remaining = post(node, "/leave").get("durability") if leave and node is not None else None
+    if leave and node is None and not force:
+        refuse_if_runs_are_stored(saved.mesh_id)
+    remaining = retire(node, force=force).get("durability") if leave and node is not None else None
     was_running = stop_node(saved, service_for(saved, install=False)) or node is not None
     archive = saved.archive(time.strftime("left-%Y%m%d-%H%M%S")) if leave else None
     if as_json:

@@ -1,7 +1,7 @@
 """Routes for detached runs. Any node serves any run; RUN is an id, a name or "last".
 
 POST   /detached-runs                          submit JSON lines, as for POST /evaluate; responds 202 with the status
-GET    /detached-runs                          all statuses, newest first
+GET    /detached-runs                          all statuses, newest first; ?limit=N prefers unfinished runs
 GET    /detached-runs/RUN                      one status
 GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"};
                                                before an optimization's error, {"best"} has its best state
@@ -67,7 +67,9 @@ class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def list_runs(request: Request) -> Response:
     """Return all statuses, newest first."""
-    return json_response(await node_of(request).detached.list())
+    if (limit := request.query_params.get("limit")) is not None and not (limit.isdecimal() and len(limit) < 10):
+        raise InvalidInput("limit: give a number of runs")
+    return json_response(await node_of(request).detached.list(None if limit is None else int(limit)))
 
 
 async def submit_run(request: Request) -> Response:

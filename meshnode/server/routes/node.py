@@ -102,7 +102,7 @@ async def call_handler(request: Request) -> Response:
 async def leave(request: Request) -> Response:
     """Retire the node, then drain it in the background, so that the response is sent before the server stops."""
     node = node_of(request)
-    remaining = await node.retire()
+    remaining = await node.retire(force=request.query_params.get("force") in ("true", "1"))
     state = request.app.state
     if not hasattr(state, "leaving"):
         state.leaving = asyncio.get_running_loop().create_task(node.drain(), name="leave")

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
-from consensus.machines import formats
+from consensus.machines import formats, runs
 from consensus.machines.composite import Change, Machine, encode_advance, format_needed, nests_too_deep
 from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.configuration import Configuration
@@ -236,7 +236,10 @@ class Replica:
 
     def _raise_format(self, entries: list[bytes]) -> None:
         """Queue a RaiseFormat ahead of entries that need a newer format, if the replicas support it."""
-        for needed in set(map(format_needed, entries)):
+        wanted = set(map(format_needed, entries))
+        if formats.SINCE[runs.CreateRun] in wanted and len(self.machine.runs) >= runs.MAX_RECORDS * 0.9:
+            wanted.add(formats.SINCE[runs.AdoptRun])  # before any record is dropped
+        for needed in wanted:
             if self.machine.format < needed <= self.supported_format():
                 self.proposed_format = max(self.proposed_format, needed)
                 self._waiting.append(ProposalBatch((formats.encode_raise_format(needed),), None))

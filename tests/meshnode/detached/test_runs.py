@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sqlite3
 import threading
 from collections import Counter
@@ -20,7 +21,7 @@ from meshnode.cli.evaluate.execution import request_chunks
 from meshnode.cluster.membership import release_info
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.core.host.node_registry import LocalNode
-from meshnode.detached import inputs, ownership
+from meshnode.detached import inputs, ownership, redundancy
 from meshnode.detached.api import RunHandle
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
 from meshnode.node import listeners
@@ -75,6 +76,12 @@ class Lab:
                 return 0
             return int(connection.execute(f"SELECT count(*) FROM meshnode_{table}").fetchone()[0])
 
+    async def limit_pages(self, name: str, pages: int) -> None:
+        pragma = f"PRAGMA max_page_count = {pages}"
+        await self.nodes[name].detached.store.call(
+            lambda store: store._run(lambda db: db.exec_driver_sql(pragma).all())
+        )
+
     def is_empty(self, *stores: str) -> bool:
         return not any(self.count(one, table) for one in stores for table in ("runs", "finished", "parts", "fences"))
 
@@ -88,8 +95,8 @@ async def echo(example: Any, session: Any = None) -> dict[str, str]:
 
 @pytest.fixture
 def lab(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
-    for name in ("TICK_S", "SWEEP_S", "LOST_S"):
-        monkeypatch.setattr(ownership, name, 0.1)
+    for module, name in ((ownership, "TICK_S"), (redundancy, "SWEEP_S"), (redundancy, "LOST_S")):
+        monkeypatch.setattr(module, name, 0.1)
     lab = Lab(nodes, tmp_path)
     yield lab
     lab.gate.set()
@@ -220,11 +227,10 @@ async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: 
             await runs.evaluate(**{"program": "echo", "examples": EXAMPLES, **arguments})
     with pytest.raises(InvalidInput, match="nope"):
         await runs.optimize("echo", EXAMPLES, strategy="nope")
-    await lab.nodes["b"].detached.store.call(
-        lambda store: store._run(lambda connection: connection.exec_driver_sql("PRAGMA max_page_count = 1").all())
-    )
+    await lab.limit_pages("a", 1)
+    await lab.limit_pages("b", 1)
     with pytest.raises(StorageError, match=r"b cannot store the run.*disk is full"):
-        await runs.evaluate("echo", [{"text": "x" * 900_000}])
+        await runs.evaluate("echo", [{"text": os.urandom(450_000).hex()}])
     assert lab.is_empty("a", "b")
     assert not await runs.list()
     assert not lab.calls

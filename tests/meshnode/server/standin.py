@@ -103,7 +103,8 @@ class StandIn:
     def __init__(self) -> None:
         self.models = NoModels()
         self.ecosystems = NoEcosystems()
-        self.detached = SimpleNamespace(ownership=SimpleNamespace(progress={}))
+        redundancy = SimpleNamespace(health=lambda: {"one_copy": 0, "unreachable": 0})
+        self.detached = SimpleNamespace(ownership=SimpleNamespace(progress={}), redundancy=redundancy)
         self.serving = True
         self.phase: Literal["joining", "serving", "leaving"] = "serving"
         self.failure: Exception | None = None
@@ -231,7 +232,7 @@ class StandIn:
             raise
         return {"score": 100.0, "examples": len(self.evaluated), "metric": metric, "distributed": distributed}
 
-    async def retire(self) -> dict[str, Any]:
+    async def retire(self, *, force: bool = False) -> dict[str, Any]:
         return {}
 
     async def drain(self) -> None:

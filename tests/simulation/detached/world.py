@@ -20,6 +20,7 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import RunOwnership
 from meshnode.detached.placement import Placement
+from meshnode.detached.redundancy import Redundancy
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, OutcomeUnknown, StorageError
 from meshnode.mesh import Member
 from meshnode.storage.copies import Delta, Part, StoreInfo
@@ -57,8 +58,10 @@ class Node:
         self.applied = 0
         self.paused_until = 0.0
         self.is_dead = False
-        self.ownership = RunOwnership(self, self, Placement(self), self.execute)
-        self.tasks = [world.spawn(self.ownership.watch_records()), world.spawn(self.ownership.sweep_copies())]
+        self.is_leaving, placement = False, Placement(self)
+        self.ownership = RunOwnership(self, self, placement, self.execute)
+        self.redundancy = Redundancy(self, self, placement, self.ownership, str)
+        self.tasks = [world.spawn(self.ownership.watch_records()), world.spawn(self.redundancy.maintain())]
 
     def crash(self) -> None:
         self.is_dead = True
@@ -118,7 +121,7 @@ class Node:
             raise InvalidInput(committed.result().message)
         return committed.result()
 
-    async def barrier(self, _consistency: str) -> None:
+    async def barrier(self, _consistency: str, _timeout_s: float = 0) -> None:
         await self.require_quorum()
         self.catch_up()
 
@@ -138,6 +141,12 @@ class Node:
     async def identify(self) -> StoreInfo:
         return self.info
 
+    async def describe(self) -> StoreInfo:
+        return StoreInfo(self.disk.id, is_leaving=self.is_leaving)
+
+    async def reclaim(self, *, is_idle: bool) -> None:
+        pass
+
     async def may_have_copies(self) -> bool:
         return True
 
@@ -153,7 +162,7 @@ class Node:
         self.disk.rows.update({row.index: row for row in delta.rows})
         self.world.check()
 
-    async def read(self, _run: str, section: str, after: int = -1) -> Delta:
+    async def read(self, _run: str, section: str, after: int = -1, _max_parts: int = 1) -> Delta:
         await self.step()
         if self.disk.fence is None:
             raise StorageError("no copy")
