@@ -25,6 +25,7 @@ from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity, load_mesh_id, verify
 from meshnode.errors import ConfigError, InvalidInput, StorageError
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
 from meshnode.state.wal import DirectoryLock
@@ -101,6 +102,9 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         store, store_id = stack.enter_context(run_pages.opened(runs_url))
         if not store_id and any(record.run_id in contents.runs for record in contents.machine.runs):
             raise ConfigError("the backup has detached runs, which need an SQLite file or PostgreSQL; change --runs")
+        has_jobs = any(record.spec.kind == JOB for record in contents.machine.runs)
+        if has_jobs and isinstance(store, SqlCopies) and not store.list_runs(limit=1):  # no earlier release uses it
+            store.enable_chunks()
         spend = stack.enter_context(closing(SpendDatabase(data_dir)))
         try:
             file.seek(0)

@@ -12,8 +12,11 @@ from contextlib import closing, contextmanager
 import msgspec
 
 from meshnode.backup.records import Cursor, RunPage
+from meshnode.detached.notifications import WEBHOOK_PART
+from meshnode.detached.shipment import MANIFEST
 from meshnode.errors import InvalidInput
 from meshnode.storage import default_url, open_runs
+from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta
 from meshnode.storage.runs import MESH, PAGE_BYTES, Run, Runs, load_page
 from meshnode.storage.sql_copies import SqlCopies
@@ -43,7 +46,7 @@ def list_runs(meshes: Collection[str], before: float | None) -> tuple[str, list[
 def read_pages(meshes: Collection[str], run_ids: Sequence[str], cursor: Cursor) -> tuple[list[RunPage], int]:
     """Return the next pages of some runs, starting at a cursor in the first, and the number of runs that are done.
 
-    A run that was deleted meanwhile, or that belongs to another mesh, gets no last page.
+    A run that was deleted meanwhile, is damaged here, or belongs to another mesh, gets no last page.
     """
     pages: list[RunPage] = []
     size = 0
@@ -57,7 +60,7 @@ def read_pages(meshes: Collection[str], run_ids: Sequence[str], cursor: Cursor) 
                         return pages, done
                     pages.append(_read_page(store, run, at))
                     at, size = pages[-1].next, size + len(pages[-1].delta) + len(pages[-1].run)
-            except InvalidInput:
+            except (InvalidInput, DamagedValue):
                 continue
     return pages, len(run_ids)
 
@@ -68,10 +71,12 @@ def _read_page(store: Runs, run: Run, at: Cursor) -> RunPage:
         fence = store.fences(run_id).get(run_id) if isinstance(store, SqlCopies) else None
         last = store.load_checkpoint(run_id)
         delta = Delta(points=store.load_history(run_id), checkpoints=[last] if last else [])
-        following: Cursor = ("rows" if fence is None else "parts", -1)
+        following: Cursor = ("rows", -1) if fence is None else ("parts", MANIFEST - 1)
         return RunPage(run_id, msgspec.msgpack.encode(delta), following, msgspec.json.encode(run), fence)
     if isinstance(store, SqlCopies):
         delta = store.read_page(run_id, section, after)
+        if delta.parts and delta.last == WEBHOOK_PART:  # a credential
+            delta = store.read_page(run_id, section, WEBHOOK_PART)
     else:
         delta = Delta(rows=load_page(store, run_id, after))
     if delta.last is not None:

@@ -4,7 +4,7 @@
     ownership     claims and failover             copy_writer   fenced writes to both copies
     execution     runs the ordinary engine        placement     chooses the nodes that hold copies
     local_store   this node's run store           inputs        the stored form of options and examples
-    redundancy    repair, deletion and leaving
+    redundancy    repair, deletion and leaving    transfer      sends only missing chunks
 
 The replicated record and its safety rules are in `consensus.machines.runs`.
 """

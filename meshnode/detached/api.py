@@ -31,6 +31,7 @@ from meshnode.detached.status import POLL_S, node_name, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
 from meshnode.detached.stored_status import STATUS_PART, StoredStatus, status_in
 from meshnode.detached.submission import Submitter
+from meshnode.detached.transfer import all_read_chunks, fetch_intact
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
@@ -66,7 +67,7 @@ class DetachedRuns:
         self.placement = Placement(mesh, voters)
         self.submitter = Submitter(mesh, engine, self.placement)
         self._uploads = Uploads(mesh)
-        self.store = LocalStore()
+        self.store = LocalStore(partial(all_read_chunks, mesh), partial(fetch_intact, mesh))
         self._kinds: dict[str, tuple[Execute, type[RunHandle]]] = {}
         for kind in (EVALUATION, OPTIMIZATION, SELECTION):
             self.register(kind, partial(execute, mesh, engine), RunHandle)

@@ -20,6 +20,7 @@ from consensus.machines.runs import ClaimRun, Command, Copy, RunRecord, SetCopie
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, WriteCopy
 from meshnode.detached.placement import Placement
+from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, StorageError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
@@ -214,7 +215,7 @@ class CopyWriter:
             return
         message = WriteCopy(self._run_id, mirror.copy.store, fence_of(self._epoch, mirror.sequence), delta)
         try:
-            await self._mesh.request(mirror.copy.node, message, timeout_s=timeout_s)
+            await write_copy(self._mesh, mirror.copy.node, message, timeout_s)
         except MeshError as error:
             log.info("lost a copy of a detached run", run=self._run_id, error=str(error))
             self._placement.avoid(mirror.copy.node)

@@ -4,29 +4,43 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from operator import methodcaller
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+import structlog
 from msgspec.structs import replace
 
 from meshnode.errors import Closed, ConfigError, StorageError
 from meshnode.storage import default_url
+from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import Delta, Section, StoreInfo
 from meshnode.storage.runs import REUSED_ROWS
 
 if TYPE_CHECKING:
     from meshnode.storage.sql_copies import SqlCopies
 
+log = structlog.get_logger("meshnode.detached")
+
 T = TypeVar("T")
 
 
 class LocalStore:
-    """Runs the methods of `SqlCopies` in order on one thread. `info` is None until the store is open."""
+    """Runs the methods of `SqlCopies` in order on one thread. `info` is None until the store is open.
 
-    def __init__(self) -> None:
+    may_chunk: see `SqlCopies.write`. fetch: returns a damaged value from another copy.
+    """
+
+    def __init__(
+        self,
+        may_chunk: Callable[[], bool] = lambda: False,
+        fetch: Callable[[DamagedValue], Awaitable[bytes]] | None = None,
+    ) -> None:
+        self._may_chunk = may_chunk
+        self._fetch = fetch
         self.url: str | None = None  # None: the user's default store
         self.info: StoreInfo | None = None
         self.is_leaving = False
@@ -63,7 +77,8 @@ class LocalStore:
 
     async def write(self, run_id: str, fence: int, delta: Delta) -> None:
         """Apply a fenced write."""
-        await self.call(lambda store: store.write(run_id, fence, delta))
+        may_chunk = self._may_chunk()
+        await self.call(lambda store: store.write(run_id, fence, delta, may_chunk=may_chunk))
 
     async def read(self, run_id: str, section: Section, after: int = -1, max_parts: int = 1) -> Delta:
         """Return the next page of a run's parts, rows or history."""
@@ -86,8 +101,20 @@ class LocalStore:
         """Delete a copy, unless it has a higher fencing token."""
         await self.call(lambda store: store.discard(run_id, fence))
 
-    async def call(self, work: Callable[[SqlCopies], T]) -> T:
-        """Run a function of the store on its thread."""
+    async def call(self, work: Callable[[SqlCopies], T], *, may_repair: bool = True) -> T:
+        """Run a function of the store on its thread, and again after repairing any damage that it meets."""
+        tried: set[tuple[Section, int]] = set()
+        while True:
+            try:
+                return await self._call(work)
+            except DamagedValue as damage:
+                if not may_repair or self._fetch is None or (damage.section, damage.key) in tried:
+                    raise
+                tried.add((damage.section, damage.key))
+                log.warning("the run store has a damaged chunk; reading the other copy", run=damage.run_id)
+                await self._call(methodcaller("repair", damage, await self._fetch(damage)))
+
+    async def _call(self, work: Callable[[SqlCopies], T]) -> T:
         if self._is_closed:
             raise Closed("this node is stopping; use another node")
         return await asyncio.get_running_loop().run_in_executor(self._thread, lambda: work(self._open()))

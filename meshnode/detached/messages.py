@@ -29,6 +29,32 @@ class WriteCopy(Request[bool], array_like=True, frozen=True):
     delta: Delta
 
 
+class FindChunks(Request[list[bool]], array_like=True, frozen=True):
+    """Requests whether a node's store has each of these chunks."""
+
+    command: ClassVar[str] = "mesh.detached.chunks"
+    reply: ClassVar[Any] = list[bool]
+
+    digests: list[bytes]
+
+
+class Piece(msgspec.Struct, array_like=True, frozen=True):
+    """A chunk, given by either its digest or its data."""
+
+    digest: bytes
+    data: bytes
+
+
+class PatchCopy(Request[bool], array_like=True, frozen=True):
+    """A write with further parts, by number. If the store lacks a chunk after all, nothing happens and it is False."""
+
+    command: ClassVar[str] = "mesh.detached.patch"
+    reply: ClassVar[Any] = bool
+
+    write: WriteCopy
+    parts: dict[int, list[Piece]]
+
+
 class ReadCopy(Request[Delta], array_like=True, frozen=True):
     """Requests one page of a stored run's parts, rows or history, starting after the key `after`."""
 
@@ -38,6 +64,7 @@ class ReadCopy(Request[Delta], array_like=True, frozen=True):
     run_id: str
     section: Section
     after: int = -1
+    may_repair: bool = True  # from the other copy
 
 
 class ShareRows(Request[int], array_like=True, frozen=True):

@@ -25,11 +25,11 @@ from meshnode.detached.messages import (
     PollOwner,
     ReadCopy,
     ShareRows,
-    WriteCopy,
 )
 from meshnode.detached.placement import Placement
 from meshnode.detached.status import POLL_S
 from meshnode.detached.stored_status import StatusWriter
+from meshnode.detached.transfer import serve_writes
 from meshnode.errors import (
     AppError,
     BudgetUsedUp,
@@ -44,7 +44,7 @@ from meshnode.evaluation.wind_down import WindDown, current_wind_down
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
 from meshnode.models.limits.run_budget import account_of_run
-from meshnode.storage.copies import fence_of
+from meshnode.storage.copies import Delta, fence_of
 
 log = structlog.get_logger("meshnode.detached")
 
@@ -111,8 +111,8 @@ class RunOwnership:
         self._is_open, self._opened_at = False, 0.0
         self._is_closed = False
         mesh.serve(IdentifyStore, lambda _message, _caller: store.describe())
-        mesh.serve(ReadCopy, lambda message, _caller: store.read(message.run_id, message.section, message.after))
-        mesh.serve(WriteCopy, self._on_write)
+        mesh.serve(ReadCopy, self._on_read)
+        serve_writes(mesh, store)
         mesh.serve(ShareRows, lambda one, _caller: store.share_rows(one.run_id, one.source, one.limit))
         mesh.serve(AbortUpload, self._on_abort)
         mesh.serve(PollOwner, self._on_poll)
@@ -167,13 +167,10 @@ class RunOwnership:
 
     # Requests.
 
-    async def _on_write(self, message: WriteCopy, _caller: Caller) -> bool:
-        if (await self._store.identify()).id != message.store:
-            raise StorageError("this node now uses another run store")
-        if self._store.is_leaving and message.delta.creates:
-            raise StorageError("this node is leaving the mesh")
-        await self._store.write(message.run_id, message.fence, message.delta)
-        return True
+    async def _on_read(self, message: ReadCopy, _caller: Caller) -> Delta:
+        return await self._store.call(
+            lambda store: store.read(message.run_id, message.section, message.after), may_repair=message.may_repair
+        )
 
     async def _on_abort(self, message: AbortUpload, _caller: Caller) -> bool:
         await self._store.discard(message.run_id, fence_of(0))

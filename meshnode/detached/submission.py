@@ -24,6 +24,7 @@ from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import FORMAT, Placement
 from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
 from meshnode.detached.shipment import SHIPS_CODE, Shipment
+from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
@@ -285,7 +286,7 @@ class Submitter:
         """Write to each copy. One that fails is removed from the list, and the run's owner later replaces it."""
         for copy in tuple(copies):
             try:
-                await self._mesh.request(copy.node, WriteCopy(run_id, copy.store, fence_of(0), delta))
+                await write_copy(self._mesh, copy.node, WriteCopy(run_id, copy.store, fence_of(0), delta))
             except MeshError as error:
                 self._placement.avoid(copy.node)
                 if len(copies) > 1:

@@ -9,7 +9,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from meshnode.detached.chunks import chunk_parts
+from meshnode.detached.chunks import CHUNK_BYTES, chunk_parts
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.jobs import parts
 from meshnode.jobs.parts import json_part
@@ -52,13 +52,16 @@ class ResultParts:
             files = [await self.upload(one, read_contents(self.read, [one])) for one in self.listed.files]
             await self.commit(files, self.listed.unstored)
 
-    async def upload(self, file: StoredFile, content: AsyncIterable[bytes]) -> StoredFile:
-        """Write a file's content, and return its entry for `commit`."""
+    async def upload(
+        self, file: StoredFile, content: AsyncIterable[bytes], prefix: StoredFile | None = None
+    ) -> StoredFile:
+        """Write a file's content, and return its entry for `commit`. prefix: a listed file with which it begins."""
         if not 0 < file.size <= SMALL_BYTES:
-            numbers = []
+            numbers = [] if prefix is None else list(prefix.parts[: prefix.size // CHUNK_BYTES])
             async for chunk in chunk_parts(0, content):
-                numbers.append(self._allocate())
-                await self._writer.write(Delta(parts=[Part(numbers[-1], chunk.data)]))
+                if chunk.number == len(numbers):
+                    numbers.append(self._allocate())
+                    await self._writer.write(Delta(parts=[Part(numbers[-1], chunk.data)]))
             return replace(file, parts=tuple(numbers), offset=0)
         if len(self._pack) + file.size > PACK_BYTES:
             await self._write_pack()

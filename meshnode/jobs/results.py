@@ -123,7 +123,8 @@ class AttemptResults:
         if (same := known.get(seen.digest)) is None:
             content = read_in_thread(self._scanner.content(path, seen)) if seen.data is None else _once(seen.data)
             try:
-                same = await self._stored.upload(StoredFile(path, seen.stamp.size, seen.digest, False, 0), content)
+                file = StoredFile(path, seen.stamp.size, seen.digest, False, 0)
+                same = await self._stored.upload(file, content, before if seen.extends else None)
             except OSError:
                 return False
             known[seen.digest] = same

@@ -67,10 +67,10 @@ def share(connection: Connection, rows: sa.Table, run_id: str, source: str, limi
     return last
 
 
-def hand_over(connection: Connection, rows: sa.Table, run_id: str) -> None:
-    """Prepare the deletion of a run. The run that uses the most of its rows becomes their holder."""
+def hand_over(connection: Connection, rows: sa.Table, run_id: str) -> str | None:
+    """Prepare the deletion of a run. Return the run that uses the most of its rows, which becomes their holder."""
     if not sa.inspect(connection).has_table(TABLE.name):
-        return
+        return None
     connection.execute(TABLE.delete().filter_by(run_id=run_id))
     users = sa.select(TABLE.c.run_id, TABLE.c.last).filter_by(holder=run_id).order_by(TABLE.c.last.desc())
     if (found := connection.execute(users.limit(1)).first()) is not None:
@@ -82,3 +82,4 @@ def hand_over(connection: Connection, rows: sa.Table, run_id: str) -> None:
             rows.update().where(Span(run_id, -1, last, is_shared=True).condition(rows)).values(run_id=heir)
         )
         connection.execute(TABLE.update().filter_by(holder=run_id).values(holder=heir))
+    return None if found is None else str(found.run_id)

@@ -21,7 +21,7 @@ from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import InvalidInput
-from meshnode.storage import shared_rows
+from meshnode.storage import shared_rows, sql_chunks
 from meshnode.storage.copies import PRUNED
 from meshnode.storage.growth_limit import SqliteGrowthLimit
 from meshnode.storage.runs import (
@@ -223,7 +223,7 @@ class SqlRuns(Runs):
             query = _select_finished(sa.and_(of_span, _finished.c.index > after))
             return _rows_of([query.limit(limit - count)], connection)
 
-        return _to_finished(*self._read_rows(run_id, load))
+        return self._run(lambda connection: _to_finished(connection, run_id, *self._read_rows(run_id, load)))
 
     def load_page(self, run_id: str, after: int, last: int, only: Sequence[int] | None) -> list[Finished]:
         """Return the next page of rows; see `runs.load_page`."""
@@ -236,11 +236,12 @@ class SqlRuns(Runs):
             sizes = sa.select(table.index, sa.func.length(table.outcome)).where(wanted, table.index <= last)
             with connection.execute(sizes.order_by(table.index).limit(PAGE_ROWS)) as found:  # reads no outcome
                 indexes = page_indexes(found)
-            return (
-                _rows_of([_select_finished(sa.and_(wanted, table.index <= indexes[-1]))], connection) if indexes else []
-            )
+            if not indexes:
+                return []
+            rows = _rows_of([_select_finished(sa.and_(wanted, table.index <= indexes[-1]))], connection)
+            return rows[: len(page_indexes((row[0], sql_chunks.size_of(row[-1])) for row in rows))]
 
-        return _to_finished(*self._read_rows(run_id, load))
+        return self._run(lambda connection: _to_finished(connection, run_id, *self._read_rows(run_id, load)))
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
         """Return the scores of a range of rows; see `Runs`."""
@@ -260,7 +261,7 @@ class SqlRuns(Runs):
                 [_select_finished(sa.and_(of_span, _finished.c.index.in_(one))) for one in lists], connection
             )
 
-        return _to_finished(*self._read_rows(run_id, load))
+        return self._run(lambda connection: _to_finished(connection, run_id, *self._read_rows(run_id, load)))
 
     def _read_rows(
         self, run_id: str, load: Callable[[Connection, sa.ColumnElement[bool], int], list[Any]]
@@ -287,6 +288,10 @@ class SqlRuns(Runs):
         for at in range(0, len(run_ids), SIZE_BATCH):
             for run_id, size_bytes in self._run(partial(_measure, run_ids[at : at + SIZE_BATCH])):
                 sizes[run_id] += int(size_bytes)
+        first = self._run(lambda connection: sql_chunks.first_id(connection, run_ids))
+        while first is not None:
+            found, first = self._run(partial(sql_chunks.sizes_from, first))
+            sizes |= {run_id: sizes[run_id] + int(size_bytes) for run_id, size_bytes in found if run_id in sizes}
         return sizes
 
     def size_of_all(self) -> int | None:
@@ -313,6 +318,12 @@ class SqlRuns(Runs):
         """Return an SQLite file's free space to the disk. A database server reuses it by itself."""
         while self.reclaim(is_idle=True):
             pass
+
+    def unpack(self) -> None:
+        """Store every value whole, so that earlier releases can open the store again. All or nothing."""
+        self._run(
+            lambda connection: sql_chunks.disable(connection, {"parts": _parts.c.data, "rows": _finished.c.outcome})
+        )
 
     def reclaim(self, *, is_idle: bool) -> bool:
         """Take one step of `shrink`, and return whether more remain; see `SqliteGrowthLimit.reclaim`."""
@@ -419,14 +430,15 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
     version = connection.execute(sa.select(_version.c.version)).scalar()
     if version is None:
         connection.execute(_version.insert(), {"version": 0})
-    if (version or 0) > len(migrations):
+    version = (version or 0) % sql_chunks.VERSION_OFFSET
+    if version > len(migrations):
         raise StorageError(
             f"{name}: its schema is version {version}, but this meshnode supports {len(migrations)}; upgrade it"
         )
-    for step in migrations[version or 0 :]:
+    for step in migrations[version:]:
         for statement in step:
             connection.execute(statement)
-    connection.execute(_version.update().values(version=len(migrations)))
+        connection.execute(_version.update().values(version=_version.c.version + 1))
 
 
 @cache
@@ -458,13 +470,14 @@ def _put_finished(connection: Connection, run_id: str, rows: Sequence[Finished],
 
 def _delete(connection: Connection, run_id: str) -> None:
     _lock_run(connection, run_id)
-    shared_rows.hand_over(connection, _finished, run_id)
+    heir = shared_rows.hand_over(connection, _finished, run_id)
     if sa.inspect(connection).has_table(_fences.name):
         # The tombstone tells the node to delete a detached run's other copy.
         connection.execute(_fences.update().where(_fences.c.run_id == run_id).values(fence=PRUNED))
         connection.execute(_parts.delete().where(_parts.c.run_id == run_id))
     for table in (_finished, _checkpoints, _points, _runs):
         connection.execute(table.delete().where(table.c.run_id == run_id))
+    sql_chunks.release(connection, run_id, heir=heir)
 
 
 def _lock_run(connection: Connection, run_id: str) -> None:
@@ -499,9 +512,10 @@ def _select_finished(where: sa.ColumnElement[bool]) -> sa.Select[Any]:
     return sa.select(*columns).where(where).order_by(table.index)
 
 
-def _to_finished(rows: Sequence[Any], reused: int) -> list[Finished]:
+def _to_finished(connection: Connection, run_id: str, rows: Sequence[Any], reused: int) -> list[Finished]:
+    whole = sql_chunks.unpack(connection, run_id, "rows", {row[0]: bytes(row[-1]) for row in rows})
     return [
-        Finished(index, bytes(digest), score, failed, bytes(outcome), 0 <= index < reused)
+        Finished(index, bytes(digest), score, failed, whole.get(index) or bytes(outcome), 0 <= index < reused)
         for index, digest, score, failed, outcome in rows
     ]
 

@@ -1,13 +1,13 @@
 """Fenced writes and paged reads of detached runs in an SQL run store.
 
 The extra tables are created on first use and leave the schema version alone, so that older releases can still share
-the database.
+the database. That ends with `sql_chunks`.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import msgspec
@@ -15,9 +15,10 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from meshnode.errors import StorageError
-from meshnode.storage import shared_rows, sql
+from meshnode.storage import shared_rows, sql, sql_chunks
+from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
-from meshnode.storage.runs import MAX_INDEX, page_indexes
+from meshnode.storage.runs import MAX_INDEX, Finished, one_per_index, page_indexes
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
 _ADVANCE_FENCE = sa.text("UPDATE meshnode_fences SET fence = :token WHERE run_id = :run AND fence <= :token")
@@ -27,10 +28,11 @@ _PARTS = (
     .where(sql._parts.c.run_id == sa.bindparam("run"), sql._parts.c.number > sa.bindparam("after"))
     .order_by(sql._parts.c.number)
     .limit(sa.bindparam("limit"))
+    .with_for_update(read=True)  # or a database server could delete their chunks meanwhile
 )
 _PART_SIZES = _PARTS.with_only_columns(sql._parts.c.number, sa.func.length(sql._parts.c.data))
 _LABEL = sa.text(
-    "SELECT set_config('application_name', :label, true), "
+    "SELECT set_config('application_name', :label, true), set_config('meshnode.chunks', 'on', true), "
     "set_config('idle_in_transaction_session_timeout', '30s', true)"
 )
 _TERMINATE = sa.text(
@@ -41,6 +43,8 @@ _TERMINATE = sa.text(
 
 class SqlCopies(sql.SqlRuns):
     """A run store that can also hold copies of detached runs."""
+
+    _has_enabled_chunks = False
 
     def prepare(self) -> StoreInfo:
         """Create the extra tables if needed, and return the store's identity."""
@@ -59,8 +63,26 @@ class SqlCopies(sql.SqlRuns):
 
         return self._run(prepare)
 
-    def write(self, run_id: str, fence: int, delta: Delta) -> None:
-        """Check the fence and apply the delta in one transaction. Raises StorageError."""
+    def enable_chunks(self) -> None:
+        """Store large values as shared chunks from now on. Earlier releases can then no longer use the store."""
+
+        def enable(connection: Connection) -> None:
+            if connection.dialect.name == "postgresql":
+                connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sql._LOCK)))
+            sql_chunks.enable(connection)
+
+        self._run(enable)
+        self._has_enabled_chunks = True
+
+    def write(self, run_id: str, fence: int, delta: Delta, *, may_chunk: bool = False) -> None:
+        """Check the fence and apply the delta in one transaction. Raises StorageError.
+
+        may_chunk: call `enable_chunks` if the delta has a large value.
+        """
+        if may_chunk and not self._has_enabled_chunks:
+            values = [*(one.data for one in delta.parts), *(one.outcome for one in delta.rows)]
+            if any(map(sql_chunks.needs_chunks, values)):
+                self.enable_chunks()
         fences = sql._fences
 
         def write(connection: Connection) -> None:
@@ -76,9 +98,10 @@ class SqlCopies(sql.SqlRuns):
             if any(row.is_reused for row in rows):  # a backfill also sends those that this store shares
                 first_own = shared_rows.spans_of(connection, run_id)[-1].after + 1
                 rows = [row for row in rows if row.index >= first_own]
-            sql._put_finished(connection, run_id, rows, replaces_all=True)
-            for table, items in ((sql._parts, delta.parts), (sql._checkpoints, delta.checkpoints)):
-                self._replace(connection, table, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in items])
+            sql._put_finished(connection, run_id, _packed(connection, run_id, rows), replaces_all=True)
+            self._put_parts(connection, run_id, delta.parts)
+            states = [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in delta.checkpoints]
+            self._replace(connection, sql._checkpoints, states)
             for point in delta.points:
                 connection.execute(sql._points.delete().filter_by(run_id=run_id, name=point.name, step=point.step))
                 connection.execute(sql._points.insert(), {"run_id": run_id, **msgspec.structs.asdict(point)})
@@ -129,14 +152,42 @@ class SqlCopies(sql.SqlRuns):
         wanted = {"run": run_id, "after": after, "limit": limit}
         if limit > 1:
             wanted["limit"] = len(page_indexes(connection.execute(_PART_SIZES, wanted).all()))
-        return [Part(number, bytes(data)) for number, data in connection.execute(_PARTS, wanted)]
+        found = {number: bytes(data) for number, data in connection.execute(_PARTS, wanted)}
+        page = {at: found[at] for at in page_indexes((at, sql_chunks.size_of(data)) for at, data in found.items())}
+        return [Part(*one) for one in (page | sql_chunks.unpack(connection, run_id, "parts", page)).items()]
+
+    def _put_parts(self, connection: Connection, run_id: str, parts: Sequence[Part]) -> None:
+        values = {one.number: one.data for one in parts}
+        values |= sql_chunks.pack(connection, run_id, "parts", values)
+        self._replace(connection, sql._parts, [{"run_id": run_id, "number": at, "data": values[at]} for at in values])
+
+    def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
+        """Store rows, as from a backup; see `Runs`."""
+
+        def add(connection: Connection) -> None:
+            sql._put_finished(connection, run_id, _packed(connection, run_id, one_per_index(rows)), replaces_all=False)
+
+        self._write(run_id, add)
+
+    def has_chunks(self, digests: Sequence[bytes]) -> list[bool]:
+        """Return whether the store has each of these chunks."""
+        found = self._run(lambda db: sql_chunks.find(db, digests) if sql_chunks.is_enabled(db) else {})
+        return [digest in found for digest in digests]
+
+    def load_chunks(self, digests: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return those of these chunks that the store has intact."""
+        return self._run(lambda connection: sql_chunks.load(connection, digests))
+
+    def repair(self, damage: DamagedValue, intact: bytes) -> None:
+        """Replace damaged chunks; see `sql_chunks.repair`. It needs no fence, because no value changes."""
+        self._run(lambda connection: sql_chunks.repair(connection, damage, intact))
 
     def put_copy(self, run_id: str, fence: int, parts: Sequence[Part]) -> None:
         """Store a copy's fence and parts unconditionally, as from a backup."""
 
         def put(connection: Connection) -> None:
             self._replace(connection, sql._fences, [{"run_id": run_id, "fence": fence}])
-            self._replace(connection, sql._parts, [{"run_id": run_id, **msgspec.structs.asdict(one)} for one in parts])
+            self._put_parts(connection, run_id, parts)
 
         self._run(put)
 
@@ -162,10 +213,16 @@ class SqlCopies(sql.SqlRuns):
             if connection.dialect.name == "sqlite":
                 connection.exec_driver_sql("PRAGMA secure_delete = ON")
             connection.execute(sql._parts.delete().filter_by(run_id=run_id, number=number))
+            sql_chunks.release(connection, run_id, part=number)
             if connection.dialect.name == "sqlite":
                 connection.exec_driver_sql("PRAGMA secure_delete = FAST")
 
         self._run(erase)
+
+
+def _packed(connection: Connection, run_id: str, rows: Sequence[Finished]) -> list[Finished]:
+    lists = sql_chunks.pack(connection, run_id, "rows", {row.index: row.outcome for row in rows})
+    return [msgspec.structs.replace(row, outcome=lists[row.index]) if row.index in lists else row for row in rows]
 
 
 def _preempt_stale_writers(connection: Connection, run_id: str, fence: int, *, is_takeover: bool) -> None:

@@ -30,6 +30,7 @@ from meshnode.storage.growth_limit import FULL, SqliteGrowthLimit
 
 BUSY_S = 30  # how long to wait for another process's write to SQLite
 BUSY_PAUSE_S = 0.01
+GUARD = "this_store_needs_a_newer_meshnode"  # see `sql_chunks`; an earlier release reports this name
 _PRAGMAS = (
     *("synchronous = FULL", "fullfsync = ON", "foreign_keys = ON", f"journal_size_limit = {8 << 20}"),
     "secure_delete = FAST",  # some builds overwrite a deleted run, which takes as much space in the WAL
@@ -105,7 +106,7 @@ def make_engine(url: str) -> sa.Engine:
 
 
 def is_lost(error: Exception) -> bool:
-    """Return whether this is a connection failure that is worth retrying."""
+    """Return whether this is a connection failure or a conflict that is worth retrying."""
     if not isinstance(error, DBAPIError):
         return False
     if error.connection_invalidated:
@@ -114,7 +115,8 @@ def is_lost(error: Exception) -> bool:
     if type(error.orig).__module__.partition(".")[0] != "psycopg" or not isinstance(error, sa.exc.OperationalError):
         return False
     # No SQLSTATE: unreachable. 08: connection error. 57P: starting or stopping. 53300: too many connections.
-    return state is None or state.startswith(("08", "57P", "53300"))
+    # 40P01: a deadlock, as between runs that share chunks.
+    return state is None or state.startswith(("08", "57P", "53300", "40P01"))
 
 
 def first_line(error: Exception) -> str:
@@ -138,6 +140,7 @@ def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, optio
 
 def _set_up_sqlite(connection: Any, record: Any) -> None:
     connection.isolation_level = None  # the driver's BEGIN is too late for DDL; see `_begin_sqlite`
+    connection.create_function(GUARD, 0, lambda: None)
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
     if file and not Path(file).stat().st_size:  # it takes effect only before the first write

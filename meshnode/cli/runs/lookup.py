@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -59,8 +60,12 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
 
     if node.is_explicit:
         return newest(limit, runs=url, node=node.any_node())
+    member = node.saved_mesh_node() if url is None else None
+    if member is not None and not node.is_temporary and not os.environ.get("MESHNODE_RUNS"):
+        with suppress(Unreachable):  # it lists this machine's store too, which saves loading the database library
+            return newest(limit, node=member)
     found = newest(limit, runs=url)
-    if url is None and (member := node.saved_mesh_node()) is not None:
+    if member is not None:
         try:
             found += newest(limit, node=member)
         except Unreachable as error:

@@ -29,6 +29,7 @@ def test_any_order_of_reuses_additions_and_deletions(backend, request, tmp_path)
     rng, expected = random.Random(1), {}
     with closing(SqlCopies(url)) as store:
         store.prepare()
+        store.enable_chunks()
         for step in range(40):
             run, rows = new_run("job.py", "job", {}, f"run-{step}"), []
             store.write(run.run_id, 0, Delta(run, creates=True))
@@ -41,7 +42,9 @@ def test_any_order_of_reuses_additions_and_deletions(backend, request, tmp_path)
             expected[run.run_id] = rows
             grown = rng.choice(sorted(expected))
             first = expected[grown][-1].index + 1 if expected[grown] else 0
-            added = [Finished(first + at, b"d", 0.0, rng.random() < 0.3, b"%d %d" % (step, at)) for at in range(3)]
+            added = [
+                Finished(first + at, b"d", 0.0, rng.random() < 0.3, b"%d %d" % (step, at) * 50**at) for at in range(3)
+            ]
             store.write(grown, 0, Delta(rows=added))
             expected[grown] += added
             if len(expected) > 4:

@@ -77,19 +77,21 @@ async def test_copies_count_each_request_once_in_any_order(seed: int) -> None:
         assert (money, count(spending, "copies")) == (30, 0)
 
 
-async def test_roll_up_is_not_mistaken_for_interrupted_requests(tmp_path: Path) -> None:
+@pytest.mark.parametrize("account", ["model gpt", "user Ann", "user ANN", "user ann (default)"])
+async def test_recorded_spend_is_not_mistaken_for_interrupted_requests(tmp_path: Path, account: str) -> None:
     with closing(SpendRecords(tmp_path)) as spending:
         write_a_year(spending)
+        spending.database.connection().execute("UPDATE OR IGNORE spent SET user = 'Ann'")
         checkpoint = SpendCheckpoint(spending.database, spending.write)
         checkpoint.begin(1)
-        checkpoint.keep("model gpt", 7, 100)
-        spending.record("gpt", Origin(), Usage(9), 30)
+        checkpoint.keep(account, 7, 100)
+        spending.record("gpt", Origin(user="Ann"), Usage(9), 30)
         (before,) = spending.sums("model", 0)
         await roll_up(spending.database.connection(), "a/1", time.time())
         spending.database.connection().execute("INSERT INTO source VALUES ('a/1')")
         assert SpendCheckpoint(spending.database, spending.write).before() is not None  # as after a crash
-        (after,) = spending.sums("model", 0)
-    assert after.money - before.money == 70
+        after = sum(one.money for one in spending.sums("model", 0))
+    assert after - before.money == 70
 
 
 async def test_a_peer_gets_old_records_again_after_a_restart_but_not_after_a_nap(

@@ -1,0 +1,123 @@
+"""Runs outlast hosts that leave, full disks, damaged chunks and their own age."""
+
+import asyncio
+import os
+import sqlite3
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from consensus.machines import runs
+from meshnode.detached.messages import PatchCopy
+from meshnode.errors import Unreachable
+from meshnode.node import listeners
+from tests.meshnode.detached.test_runs import EXAMPLES
+from tests.meshnode.detached.test_runs import lab as lab
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+LARGE = [{"n": 1, "answer": "1", "text": os.urandom(100_000).hex()}]
+
+
+async def start(lab, *names):
+    await lab.start(*names)
+    running = lab.nodes.running
+    await until(lambda: all(running.keys() <= {seen.name for seen in one.members()} for one in running.values()))
+    return [lab.nodes[name] for name in names]
+
+
+async def finished(node, examples=LARGE, **options):
+    run = await node.detached.evaluate("echo", examples, **options)
+    await run.wait()
+    return run
+
+
+async def test_hosts_that_leave_together_hand_over_finished_and_paused_runs(lab):
+    a, b = await start(lab, "a", "b")
+    done, paused = await finished(a), await a.detached.evaluate("echo", EXAMPLES)
+    await paused.pause()
+    lab.gate.set()
+    c, _ = await start(lab, "c", "d")
+    await asyncio.gather(*(one.detached.redundancy.hand_over(force=False) for one in (a, b)))
+    assert [sorted(one.copies) for one in await c.detached.list()] == [["c", "d"]] * 2
+    assert (await (await c.detached.get(done.id)).wait()).score == 100
+    await paused.resume()
+    assert (await paused.wait()).examples == len(EXAMPLES)
+
+
+async def test_a_full_store_is_skipped_and_counted_and_stops_the_other_host_from_leaving(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.redundancy.STALL_S", 0.2)
+    monkeypatch.setattr("meshnode.detached.placement.COOLDOWN_S", 0.2)
+    a, b = await start(lab, "a", "b")
+    await lab.limit_pages("b", 1)
+    assert (await (await finished(b)).progress()).copies == ["a"]
+    await until(lambda: a.health()["copies"]["status"] == "degraded")
+    assert a.health()["copies"]["one_copy"] == 1
+    with pytest.raises(Unreachable, match=r"only reachable copy of 1 runs.*--force"):
+        await a.leave()
+    await finished(a)
+    await lab.limit_pages("b", 10**6)
+    await until(lambda: a.health()["copies"] == {"status": "ok", "one_copy": 0, "unreachable": 0})
+
+
+async def test_a_forced_leave_is_reported_by_those_that_stay(lab, monkeypatch):
+    a, b = await start(lab, "a", "b")
+    await b.detached.store.call(lambda store: monkeypatch.setattr(store, "has_room", lambda: False))
+    await finished(b)
+    await a.leave(force=True)
+    await until(lambda: b.health()["copies"]["unreachable"] == 1)
+    assert b.health()["copies"]["status"] == "degraded"
+
+
+async def test_known_chunks_are_not_sent_and_damaged_ones_come_from_the_other_copy(lab, monkeypatch):
+    a, _ = await start(lab, "a", "b")
+    await finished(a)
+    sent, request = [], a.mesh.request
+    monkeypatch.setattr(
+        a.mesh, "request", lambda to, message, **more: sent.append(message) or request(to, message, **more)
+    )
+    run = await finished(a)
+    assert {piece.data for one in sent if isinstance(one, PatchCopy) for piece in one.parts[2]} == {b""}
+    reads = [partial(a.detached.store.read, run.id, *at) for at in (("parts", 1), ("rows", -1))]
+    before = [await read() for read in reads]
+    with closing(sqlite3.connect(lab.folder / "a.db")) as database, database:
+        assert database.execute("UPDATE meshnode_chunks SET data = randomblob(50) WHERE id % 3 = 0").rowcount
+    assert [await read() for read in reads] == before
+    await lab.nodes.crash("b")
+    assert [await read() for read in reads] == before
+
+
+async def test_stores_stay_as_they_are_while_a_member_has_an_earlier_release(lab, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(listeners, "PROTOCOL_LEVEL", 0)
+        await start(lab, "old")
+    await finished(*await start(lab, "new"))
+    assert (lab.count("new"), lab.count("new", "chunks")) == (1, 0)
+
+
+async def test_a_paused_run_gets_back_a_copy_that_an_earlier_release_has_pruned(lab):
+    a, b = await start(lab, "a", "b")
+    run = await a.detached.evaluate("echo", EXAMPLES)
+    await run.pause()
+    lab.gate.set()
+    await until(lambda: not a.detached.ownership.progress)
+    await b.detached.store.call(lambda store: store.delete_run(run.id))
+    await until(lambda: lab.count("b", "parts") == lab.count("a", "parts") and len(lab.record(run).copies) == 2)
+    assert run.status == "paused"
+
+
+async def test_a_record_stays_and_one_that_was_dropped_returns(lab, monkeypatch):
+    (a,) = await start(lab, "a")
+    ids = [(await finished(a, name=name)).id for name in ("first", "second")]
+    machine = a.mesh.state.machine
+    assert machine.format == 4
+    monkeypatch.setattr(runs, "MAX_RECORDS", 1)
+    machine.runs.apply(runs.ReportRun(ids[1], 1, "done"))  # as that format does with any command
+    assert machine.runs.get(ids[0]) is None
+    await until(lambda: machine.runs.get(ids[0]))
+    ids.append((await finished(a)).id)
+    assert [one.run for one in await a.detached.list()] == ids[::-1]
+    assert [one.run for one in await a.detached.list(1)] == ids[-1:]
+    assert (await (await a.detached.get("first")).wait()).score == 100

@@ -1,0 +1,198 @@
+"""Shared chunks read back whole through replacement, deletion, kills and full disks, and damage is noticed."""
+
+import os
+import random
+import signal
+import sqlite3
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from meshnode.errors import StorageError
+from meshnode.storage import growth_limit, sql_chunks
+from meshnode.storage.chunking import DamagedValue
+from meshnode.storage.copies import PRUNED, Delta, Part
+from meshnode.storage.pruning import prune
+from meshnode.storage.runs import PAGE_BYTES, Finished, new_run
+from meshnode.storage.sql_copies import SqlCopies
+
+SEEDS = range(int(os.environ.get("SEEDS", "3")))
+DATA = random.Random(0).randbytes(300_000)
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def url(request, tmp_path):
+    return request.getfixturevalue("postgres") if request.param == "postgres" else f"sqlite:///{tmp_path}/runs.db"
+
+
+@pytest.fixture
+def store(url):
+    with closing(SqlCopies(url)) as store:
+        store.prepare()
+        yield store
+
+
+def put(store, run_id, value, state="done", *, may_chunk=True):
+    run = replace(new_run("job.py", "job", {"detached": True}, run_id), state=state)
+    delta = Delta(run, True, [Part(1, value)], [Finished(0, b"", 0.0, False, value)])
+    store.write(run_id, 0, delta, may_chunk=may_chunk)
+
+
+def get(store, run_id):
+    value = store.read(run_id, "parts", 0).parts[0].data
+    assert store.load_finished(run_id)[0].outcome == value
+    return value
+
+
+def query(store, text, **values):
+    return store._run(lambda db: result.all() if (result := db.execute(sa.text(text), values)).returns_rows else None)
+
+
+def variant(seed):
+    rng = random.Random(seed)
+    return DATA[: rng.randrange(100_000)] + rng.randbytes(rng.randrange(100_000))
+
+
+def test_an_edit_costs_little_and_pruning_counts_shared_data_once(store):
+    for edit in range(5):
+        put(store, f"edit-{9 - edit}", b"!" * edit + DATA)
+    assert len(DATA) < sum(store.sizes(list(store.fences())).values()) / 2 < 1.3 * len(DATA)
+    assert not prune(store, max_bytes=3 * len(DATA))
+    assert len(prune(store, max_bytes=len(DATA))) == 5
+    assert not query(store, "SELECT id FROM meshnode_chunks")
+
+
+def test_pruning_takes_only_jobs_that_are_known_to_have_ended(store):
+    for run_id, state in {"unknown": "stopped", "cancelled": "stopped", "resumed": "failed", "done": "done"}.items():
+        put(store, run_id, b"", state)
+    gone = prune(store, older_than_s=0, statuses={"cancelled": "cancelled", "resumed": "queued"})
+    assert {run.run_id for run, _ in gone} == {"cancelled", "done"}
+
+
+def test_pages_are_bounded_by_the_size_of_the_whole_values(store):
+    put(store, "r", DATA)
+    rows = [Finished(at, b"", 0.0, False, DATA) for at in range(12)]
+    store.write("r", 0, Delta(rows=rows, parts=[Part(at, DATA) for at in range(12)]))
+    assert len(store.read("r", "rows", -1).rows) == len(store.read("r", "parts", -1, 64).parts) == 7
+    assert 6 * len(DATA) < PAGE_BYTES
+
+
+def test_a_file_that_looks_like_a_chunk_list_stays_as_it_is(store):
+    put(store, "r", DATA)
+    [(listed,)] = query(store, "SELECT data FROM meshnode_parts")
+    put(store, "r", listed)
+    assert get(store, "r") == listed
+
+
+@pytest.mark.parametrize("table", ["meshnode_chunks", "meshnode_parts"])
+def test_a_changed_byte_never_changes_a_value(store, table):
+    rng, value, noticed = random.Random(1), DATA[:3000].hex().encode(), 0
+    for _ in range(40):
+        put(store, "r", value)  # which also replaces the chunks that were marked
+        assert get(store, "r") == value
+        (old,) = rng.choice(query(store, f"SELECT data FROM {table}"))
+        new = bytearray(old)
+        first = len(sql_chunks._MAGIC) if table == "meshnode_parts" else 0
+        new[rng.randrange(first, rng.choice((first + 12, len(old))))] ^= 1 << rng.randrange(8)
+        query(store, f"UPDATE {table} SET data = :new WHERE data = :old", new=bytes(new), old=old)
+        try:
+            assert get(store, "r") == value
+        except DamagedValue as damage:
+            store.repair(damage, b"")
+            noticed += 1
+    assert noticed > 30
+
+
+@pytest.mark.slow
+def test_concurrent_writers_neither_lose_nor_leak_chunks(store, url):
+    def churn(name):
+        with closing(SqlCopies(url)) as own:
+            for step in range(12):
+                put(own, name, value := variant(step % 3))
+                assert get(own, name) == value
+                if step % 2:
+                    own.discard(name, PRUNED)
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(churn, "abc"))
+    assert not query(store, "SELECT id FROM meshnode_chunks")
+
+
+def earlier_store(path):
+    """Return a store as earlier releases left it: with whole values and free pages, and without auto-vacuum."""
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("PRAGMA journal_mode = WAL")
+    (store := SqlCopies(f"sqlite:///{path}")).prepare()
+    for run_id in ("kept", "deleted"):
+        put(store, run_id, variant(run_id), may_chunk=False)
+    store.discard("deleted", PRUNED)
+    assert query(store, "PRAGMA auto_vacuum") == [(0,)]
+    return store
+
+
+def steps(store, seed):
+    """Yield conversions, writes and deletions."""
+    rng = random.Random(seed)
+    while True:
+        yield store.shrink
+        yield store.enable_chunks
+        for run_id in (*rng.sample("abcd", 2), "kept"):
+            yield lambda run_id=run_id: put(store, run_id, variant(run_id))
+        yield lambda: store.discard(rng.choice("abcd"), PRUNED)
+        if rng.random() < 0.3:
+            yield store.unpack
+
+
+def check_and_empty(store, path):
+    assert query(store, "PRAGMA integrity_check") == [("ok",)]
+    for run_id in {"kept", *store.fences()}:
+        assert get(store, run_id) == variant(run_id)
+        store.discard(run_id, PRUNED)
+    store.shrink()
+    assert sum(file.stat().st_size for file in path.parent.glob("runs.db*")) < 150_000
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_full_disk_during_conversion_or_deletion_loses_nothing(tmp_path, monkeypatch, seed):
+    rng, failures = random.Random(seed), 40
+    with closing(earlier_store(path := tmp_path / "runs.db")) as store:
+        with monkeypatch.context() as patch:
+            patch.setattr(growth_limit, "room_bytes", lambda *_, **__: rng.choice((0, 0, 200_000, 10**7)))
+            for _, step in zip(range(failures), steps(store, seed), strict=False):
+                with suppress(StorageError):
+                    step()
+                    failures -= 1
+        assert failures
+        check_and_empty(store, path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_kill_during_conversion_or_deletion_loses_nothing(tmp_path, seed):
+    earlier_store(path := tmp_path / "runs.db").close()
+    assert subprocess.run([sys.executable, __file__, path, str(seed)], timeout=120).returncode == -signal.SIGKILL
+    with closing(SqlCopies(f"sqlite:///{path}")) as store:
+        check_and_empty(store, path)
+
+
+def work_until_killed(path, seed):
+    """Die at one of SQLite's own instructions: within the first vacuum for every third seed, or else later."""
+    store, count = SqlCopies(f"sqlite:///{path}"), random.Random(seed).randrange(100, 40_000 if seed % 3 else 1500)
+
+    def kill():
+        nonlocal count
+        if not (count := count - 1):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    store._run(lambda db: db.connection.driver_connection.set_progress_handler(kill, 1))
+    for step in steps(store, seed):
+        step()
+
+
+if __name__ == "__main__":
+    work_until_killed(sys.argv[1], int(sys.argv[2]))
