@@ -32,7 +32,9 @@ def main(release):
     record_surface(release)
     (into / "runs.sql").write_text(dumped(POSTGRES))
     if (code / "meshnode" / "detached").is_dir():
-        write_teams(into, code, environment)
+        write_twice("team", into, code, environment)
+    if (code / "meshnode" / "jobs" / "kept_files.py").is_file():
+        write_twice("jobs", into, code, environment)
     (into / "app.py").unlink()
     shutil.rmtree(into / "__pycache__", ignore_errors=True)
     for lock in into.rglob("lock"):
@@ -42,16 +44,16 @@ def main(release):
             database.execute("UPDATE life SET boot = 'another boot'")
 
 
-def write_teams(into, code, environment):
-    """Write the data of `team_store.py` twice: with its runs in SQLite, and in PostgreSQL."""
-    subprocess.run(["psql", "-qc", "CREATE DATABASE team", POSTGRES], check=True)
-    for name in ("app.py", "team_store.py"):  # so that stored tracebacks do not name this checkout
+def write_twice(kind, into, code, environment):
+    """Write the data of `KIND_store.py` twice: with its runs in SQLite, and in PostgreSQL."""
+    subprocess.run(["psql", "-qc", f"CREATE DATABASE {kind}", POSTGRES], check=True)
+    for name in ("app.py", f"{kind}_store.py"):  # so that stored tracebacks do not name this checkout
         shutil.copy(HERE / name, code)
-    for backend, url in (("sqlite", "sqlite:///runs.db"), ("postgres", POSTGRES.replace("/postgres?", "/team?"))):
-        folder = into / f"team-{backend}"
+    for backend, url in (("sqlite", "sqlite:///runs.db"), ("postgres", POSTGRES.replace("/postgres?", f"/{kind}?"))):
+        folder = into / f"{kind}-{backend}"
         folder.mkdir()
         settings = {"MESHNODE_RUNS": url, "WRITING_STORE": "1"}
-        subprocess.run([sys.executable, code / "team_store.py"], env=environment | settings, check=True, cwd=folder)
+        subprocess.run([sys.executable, code / f"{kind}_store.py"], env=environment | settings, check=True, cwd=folder)
         if backend == "postgres":
             (folder / "runs.sql").write_text(dumped(url))
 
