@@ -163,6 +163,7 @@ class RunRecords:
 
     def __init__(self) -> None:
         self._by_id: dict[str, RunRecord] = {}
+        self.revision = object()  # replaced at each change, so that periodic work can skip unchanged records
         self._unfinished: dict[str, RunRecord] = {}
 
     def __len__(self) -> int:
@@ -202,6 +203,7 @@ class RunRecords:
             del self._by_id[result.run_id]
             if len(deleted := [one.run_id for one in self if one.status == "deleted"]) >= MAX_DELETED:
                 del self._by_id[deleted[0]]
+        self.revision = object()
         self._by_id[result.run_id] = self._unfinished[result.run_id] = result
         if result.status not in UNFINISHED:
             del self._unfinished[result.run_id]
@@ -216,6 +218,7 @@ class RunRecords:
     def restore(self, data: bytes) -> None:
         """Replace all records with the result of `dump`. Raises msgspec.DecodeError."""
         self._by_id = {one.run_id: one for one in msgspec.msgpack.decode(data, type=list[RunRecord])}
+        self.revision = object()
         self._unfinished = {one.run_id: one for one in self if one.status in UNFINISHED}
 
     def _next(self, command: Command) -> RunRecord | str:

@@ -37,6 +37,8 @@ class RunFollowUp:
         self._store = store
         self._ownership = ownership
         self._settled: dict[str, RunRecord] = {}  # nothing is left to do until they change
+        self._pending: dict[str, RunRecord] = {}  # to check while the records and the members stay as in `_seen`
+        self._seen: object = None
         self._checks = 0
         self._deliveries: dict[str, tuple[str, asyncio.Task[None]]] = {}  # by run: the event and its task
 
@@ -61,17 +63,20 @@ class RunFollowUp:
         present = {one.node_id for one in self._mesh.members() if one.state in ("alive", "suspect")}
         self._checks += 1
         queued = {run for run, one in self._ownership.progress.items() if one.is_queued and self._checks % QUEUED_EVERY}
-        for record in state.machine.runs:
-            if self._settled.get(record.run_id) is record or record.run_id in queued:
+        if self._seen != (seen := (state.machine.runs.revision, present)):
+            self._seen = seen
+            self._pending = {one.run_id: one for one in state.machine.runs if self._settled.get(one.run_id) is not one}
+        for record in list(self._pending.values()):
+            if record.run_id in queued:
                 continue
             try:
                 is_responsible = record.owner == self._mesh.me.node_id or record.owner not in present
                 has_copy = is_responsible and record.has_copy_in((await self._store.identify()).id)
                 if not has_copy or record.status == "deleted":
                     self._stop_delivery(record.run_id)
-                    self._settled.pop(record.run_id, None)
+                    self._settled.pop(self._pending.pop(record.run_id).run_id, None)
                 elif await self._check(record):
-                    self._settled[record.run_id] = record
+                    self._settled[record.run_id] = self._pending.pop(record.run_id)
             except MeshError as error:
                 log.debug("cannot follow up on a detached run", run=record.run_id, error=str(error))
 

@@ -97,6 +97,10 @@ class LocalStore:
         """Return the fencing token of each copy."""
         return await self.call(lambda store: store.fences())
 
+    async def has_pruned(self) -> bool:
+        """Return whether a copy was deleted directly from the store, and has not been discarded since."""
+        return await self.call(lambda store: store.has_pruned())
+
     async def discard(self, run_id: str, fence: int) -> None:
         """Delete a copy, unless it has a higher fencing token."""
         await self.call(lambda store: store.discard(run_id, fence))

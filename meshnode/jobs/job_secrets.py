@@ -58,14 +58,18 @@ async def erase_secrets_of_ended_jobs(mesh: Mesh, store: LocalStore) -> None:
     Each holder does this itself, because a job can end while it has no owner, or while a holder is down.
     """
     erased: set[tuple[str, int]] = set()
+    seen = None
     while True:
         await asyncio.sleep(SWEEP_S)
         records = mesh.state.machine.runs
+        if seen is (revision := records.revision):
+            continue
         ended = {(one.run_id, one.epoch) for one in records if one.spec.kind == KIND and one.status not in UNFINISHED}
         try:
             if ended - erased and await store.may_have_copies():
                 for run_id, _ in ended - erased:
                     await erase_secrets(store, run_id)
                 erased = ended
+            seen = revision
         except MeshError as error:
             log.debug("cannot erase the secrets of ended jobs", error=str(error))

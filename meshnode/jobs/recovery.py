@@ -7,7 +7,7 @@ from functools import partial
 
 import structlog
 
-from consensus.machines.runs import ACTIVE
+from consensus.machines.runs import ACTIVE, RunRecords
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.errors import MeshError
@@ -46,12 +46,12 @@ async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: Detac
     clock, expired_at = asyncio.get_running_loop().time, -EXPIRE_S
     tried: set[str] = set()
     deleted: set[str] = set()
+    seen = None
     while True:
         await asyncio.to_thread(folders.collect)
-        records = {one.run_id: one for one in mesh.state.machine.runs} if mesh.state.freshness.is_synced else {}
-        for run_id in await asyncio.to_thread(folders.interrupted) & records.keys() - tried:
-            record = records[run_id]
-            if record.status in (*ACTIVE, "deleted"):
+        records, before = mesh.state.machine.runs if mesh.state.freshness.is_synced else RunRecords(), deleted
+        for run_id in await asyncio.to_thread(folders.interrupted) - tried:
+            if (record := records.get(run_id)) is None or record.status in (*ACTIVE, "deleted"):
                 continue
             try:
                 has_copy = record.has_copy_in((await detached.store.identify()).id)
@@ -59,7 +59,8 @@ async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: Detac
                     tried.add(run_id)
             except MeshError as error:
                 log.debug("cannot recover the files of a job", run=run_id, error=str(error))
-        before, deleted = deleted, {run for run, one in records.items() if one.status == "deleted"}
+        if seen is not records.revision:
+            seen, deleted = records.revision, {one.run_id for one in records if one.status == "deleted"}
         if deleted != before or clock() - expired_at >= EXPIRE_S:
             expired_at = clock()
             await asyncio.to_thread(folders.expire, deleted.__contains__)

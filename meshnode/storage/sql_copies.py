@@ -196,6 +196,11 @@ class SqlCopies(sql.SqlRuns):
         query = sa.select(sql._fences) if run_id is None else sa.select(sql._fences).filter_by(run_id=run_id)
         return self._run(lambda connection: {row[0]: row[1] for row in connection.execute(query).all()})
 
+    def has_pruned(self) -> bool:
+        """Return whether any copy has the fence `PRUNED`."""
+        query = sa.select(sql._fences).filter_by(fence=PRUNED).limit(1)
+        return self._run(lambda connection: connection.execute(query).first() is not None)
+
     def discard(self, run_id: str, fence: int) -> None:
         """Delete this copy completely, unless it was written with a higher fencing token."""
 

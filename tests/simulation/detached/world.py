@@ -147,6 +147,9 @@ class Node:
     async def reclaim(self, *, is_idle: bool) -> None:
         pass
 
+    async def has_pruned(self) -> bool:
+        return False
+
     async def may_have_copies(self) -> bool:
         return True
 
@@ -326,6 +329,22 @@ class World:
         while not self.violations and not self.is_settled():
             assert self.loop.time() < deadline, f"the healed mesh did not finish the run: {self.record}"
             await asyncio.sleep(1)
+        assert not self.violations, self.violations[0]
+        await self.retire_holders()
+
+    async def retire_holders(self) -> None:
+        """Have all holders of a settled run try to leave at about the same time, over slow links."""
+
+        async def leave(node: Node) -> str | None:
+            await asyncio.sleep(self.rng.uniform(0, 2))
+            with suppress(MeshError):
+                await node.redundancy.hand_over(force=False)
+                return node.name
+            return None
+
+        self.is_calm = False
+        left = await asyncio.gather(*(leave(self.nodes[copy.node]) for copy in self.record.copies))
+        assert any(self.record.has_copy_in(disk.id) for name, disk in self.disks.items() if name not in left)
         assert not self.violations, self.violations[0]
 
     def is_settled(self) -> bool:
