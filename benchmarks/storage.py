@@ -12,7 +12,7 @@ replay         the nodes' CPU time per recorded and replayed response, for short
 To measure an earlier release, run `PYTHONPATH=. python -P PATH/TO/storage.py` in its checkout.
 """
 
-# ruff: noqa: ASYNC110, ASYNC221 - the measured processes are others
+# ruff: noqa: ASYNC110 - the measured processes are others
 
 import argparse
 import asyncio
@@ -136,9 +136,11 @@ async def clone(hosts, job, count):
 async def history(hosts, options):
     await clone(hosts, await hosts.finish("print('done'); open('best.json', 'w').write('{}')"), options.jobs - 1)
     await hosts.start("c")
-    for command in ("list", "status"):
+    for command in ("list", "list", "status"):  # the first makes the new host open its store
         began = time.monotonic()
-        output = subprocess.check_output([sys.executable, "-m", "meshnode", "runs", command, "--node", "a"])
+        output = await asyncio.to_thread(
+            subprocess.check_output, [sys.executable, "-m", "meshnode", "runs", command, "--node", "a"]
+        )
         print(f"runs {command}: {time.monotonic() - began:.2f} s, {len(output.splitlines()):,} lines", flush=True)
     hosts.nodes["b"].kill_all()
     began, cpu_s, repaired, new = time.monotonic(), hosts.cpu_s(), 0, hosts.nodes["c"].ready["node_id"]

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
+from msgspec.structs import replace
 
 from consensus.machines.runs import ClaimRun, Command, Copy, RunRecord, SetCopies
 from meshnode.detached.local_store import LocalStore
@@ -74,7 +75,8 @@ class CopyWriter:
     async def fence(self) -> None:
         """Fence the listed copies, so that they reject writes from earlier owners. Call before reading anything."""
         await self.store.write(self._run_id, fence_of(self._epoch), Delta())
-        await self.write(Delta(), FENCE_S)
+        if self._mirror is not None:
+            await self.write(Delta(), FENCE_S)
         if self._epoch > 1:
             self._lease_begins_at = self._clock() + LEASE_S  # when the predecessor's has ended
 
@@ -185,15 +187,15 @@ class CopyWriter:
     async def _recruit(self, copy: Copy | None) -> None:
         if copy is not None:
             async with self._writing:
-                run = (await self.store.read(self._run_id, "history")).run
+                history = await self.store.read(self._run_id, "history")
                 self._sequence += 1
                 self._mirror = _Mirror(copy, self._sequence, is_listed=False)
-                await self._send(self._mirror, Delta(run, creates=True))
+                await self._send(self._mirror, replace(history, creates=True))
 
     async def _backfill(self, mirror: _Mirror, beside: Copy | None = None) -> None:
         """Copy the whole run to a mirror. Even a listed one may differ in writes that were in flight at a takeover."""
         sections: tuple[Section, ...] = ("parts", "rows", "history")
-        for section in sections:
+        for section in sections if mirror.is_listed else sections[:-1]:  # a new mirror began with the history
             after: int | None = -(2**31)  # some parts have negative numbers
             if section == "rows" and mirror.is_listed:  # it has had the reused rows since before it was listed
                 after = reused - 1 if (reused := await self.store.reused_rows(self._run_id)) else after

@@ -28,7 +28,7 @@ from meshnode.detached.messages import (
 )
 from meshnode.detached.placement import Placement
 from meshnode.detached.status import POLL_S
-from meshnode.detached.stored_status import StatusWriter
+from meshnode.detached.stored_status import STATUS_PART, StatusWriter
 from meshnode.detached.transfer import serve_writes
 from meshnode.errors import (
     AppError,
@@ -137,7 +137,7 @@ class RunOwnership:
         """Start to become the owner of an inactive run, and to update its copies."""
         self._start(record, self._own)
 
-    async def amend(self, record: RunRecord, write: Amend, timeout_s: float | None = AMEND_S) -> bool:
+    async def amend(self, record: RunRecord, write: Amend) -> bool:
         """Claim an inactive run in order to write to it, and return whether that has succeeded."""
         is_written = False
 
@@ -148,7 +148,7 @@ class RunOwnership:
 
         self._start(record, lambda seen: self._own(seen, write_once))
         if (task := self._tasks.get(record.run_id)) is not None:
-            await asyncio.wait([task], timeout=timeout_s)
+            await asyncio.wait([task], timeout=AMEND_S)
         return is_written
 
     def drain(self) -> None:
@@ -250,7 +250,7 @@ class RunOwnership:
 
     async def _own(self, seen: RunRecord, amend: Amend | None = None) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""
-        await self._store.read(seen.run_id, "history")  # do not claim with a broken store
+        await self._store.read(seen.run_id, "parts", STATUS_PART - 1)  # do not claim with a broken store
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
         assert isinstance(record, RunRecord)

@@ -215,6 +215,8 @@ class SqlCopies(sql.SqlRuns):
         """Delete one part of this copy, whoever owns the run. SQLite also overwrites its pages."""
 
         def erase(connection: Connection) -> None:
+            if connection.scalar(_PART_SIZES, {"run": run_id, "after": number - 1, "limit": 1}) != number:
+                return
             if connection.dialect.name == "sqlite":
                 connection.exec_driver_sql("PRAGMA secure_delete = ON")
             connection.execute(sql._parts.delete().filter_by(run_id=run_id, number=number))

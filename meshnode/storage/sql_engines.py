@@ -144,7 +144,8 @@ def _set_up_sqlite(connection: Any, record: Any) -> None:
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
     if file and not Path(file).stat().st_size:  # it takes effect only before the first write
-        _execute_with_retry(connection, "PRAGMA auto_vacuum = INCREMENTAL")
+        for pragma in ("busy_timeout = 0", "auto_vacuum = INCREMENTAL", f"busy_timeout = {int(BUSY_S * 1000)}"):
+            _execute_with_retry(connection, f"PRAGMA {pragma}")
     for pragma in (f"journal_mode = {mode}", *_PRAGMAS):
         _execute_with_retry(connection, f"PRAGMA {pragma}")
     if file:

@@ -71,7 +71,7 @@ async def test_jobs_can_be_read_reused_and_resumed(folder, tmp_path):
         assert await content_of(jobs["second"]) == expected["second"]
         await jobs["kept"].resume()
         result = await jobs["kept"].wait()
-        assert (expected["kept"]["exit_code"], result.exit_code, result.replay.requested) == (1, 0, 0)
+        assert (expected["kept"]["exit_code"], result.exit_code, result.replay.recorded) == (1, 0, 3)
 
 
 def test_saved_keys_are_read(release, tmp_path, monkeypatch):

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -124,3 +125,19 @@ def test_write_to_a_single_node_reports_the_full_disk(cluster: Cluster, small_di
     records = [json.loads(line) for line in node.log.read_text().splitlines() if line.startswith("{")]
     (record,) = [each for each in records if each["event"] == "the log failed"]
     assert (record["category"], record["helps"]) == ("disk", "a person")
+
+
+def test_the_node_of_up_starts_again_once_its_disk_has_room(small_disk: Path, tmp_path: Path) -> None:
+    def succeeds(*words: str) -> bool:
+        command, variables = [sys.executable, "-m", "meshnode", *words], {"HOME": str(small_disk)}
+        return not subprocess.run(command, env=variables, cwd=tmp_path, timeout=PATIENCE_S).returncode
+
+    assert succeeds("up", "--workers", "0")
+    try:
+        assert succeeds("vars", "register", "text", "--type", "str", "--default", "")
+        fill(small_disk / "filler")
+        wait_until(lambda: not succeeds("vars", "set", "text", os.urandom(15_000).hex()), "a write to fail")
+        (small_disk / "filler").unlink()
+        wait_until(lambda: succeeds("vars", "set", "text", "again"), "the node to return")
+    finally:
+        assert succeeds("down")

@@ -231,3 +231,15 @@ write("state/large", "x" * 2000), write("state/old", "old"), sys.exit(1)
     kept = dict.fromkeys(["state/lines", "a.ckpt", "_outside/home/.cache/index/lines", "_kept/lines"], "xx")
     assert await contents(job.stored) == kept | {"lines": "x"}
     unstored.UnstoredFolders(lab.folder / "host/jobs", 0).expire(lambda _: True)
+
+
+async def test_an_append_keeps_the_full_parts_of_a_file(lab):
+    script = 'write("lines", "x" * 2_200_000); wait(); open("lines", "a").write("y" * 1_000_000)'
+    job = await lab.submit(await lab.start("host"), PREAMBLE + script)
+    while len((await stored(job, "lines"))["lines"]) < 2_200_000:  # noqa: ASYNC110 - results have no change feed
+        await asyncio.sleep(0.05)
+    [before] = (await job.stored._results()).files
+    lab.gate.touch()
+    await job.wait()
+    assert (await job.stored._results()).files[0].parts[:2] == before.parts[:2]
+    assert await contents(job.stored) == {"lines": "x" * 2_200_000 + "y" * 1_000_000}

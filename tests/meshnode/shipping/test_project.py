@@ -157,3 +157,12 @@ async def test_checkout_has_the_folders_and_links_but_no_ignored_file(tmp_path, 
 def test_folders_and_links_must_stay_in_the_project(fields):
     with pytest.raises(InvalidInput, match="cannot send the path"):
         Project([], **fields).check()
+
+
+async def test_a_nearly_full_disk_evicts_only_unused_entries(tmp_path, monkeypatch):
+    source, cache = Source(tmp_path / "source", {"tune.py": "one"}), ProjectCache(tmp_path / "cache")
+    async with cache.temporary_folder() as used:
+        await cache.checkout(source.project, source.chunks, used)
+        monkeypatch.setattr("meshnode.shipping.disk_cache.is_nearly_full", lambda _: True)
+        cache.trim()
+        assert [one.name for one in tmp_path.glob("cache/*/*")] == ["tune.py"]
