@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import sha256
 
+from pyfastcdc import FastCDC
+
 from meshnode.errors import StorageError
 from meshnode.storage.copies import Section
 
@@ -26,6 +28,4 @@ class DamagedValue(StorageError):
 
 def split(value: bytes, section: Section) -> list[tuple[bytes, memoryview]]:
     """Return the SHA-256 digest and the content of each chunk."""
-    from pyfastcdc import FastCDC  # most commands never store anything
-
     return [(sha256(one.data).digest(), one.data) for one in FastCDC(AVERAGE_BYTES[section]).cut_buf(value)]

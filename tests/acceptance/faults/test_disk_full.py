@@ -134,7 +134,7 @@ def test_the_node_of_up_starts_again_once_its_disk_has_room(small_disk: Path, tm
 
     assert succeeds("up", "--workers", "0")
     try:
-        assert succeeds("vars", "register", "text", "--type", "str", "--default", "")
+        assert succeeds("vars", "register", "text", "str", "first")
         fill(small_disk / "filler")
         wait_until(lambda: not succeeds("vars", "set", "text", os.urandom(15_000).hex()), "a write to fail")
         (small_disk / "filler").unlink()
