@@ -77,7 +77,7 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
 
 def detached_statuses() -> dict[str, str]:
     """Return the statuses of the detached runs in the meshes of this machine's nodes, by id."""
-    statuses = {}
+    statuses: dict[str, str] = {}
     for node in {one.mesh_id: one for one in running()}.values():
         with suppress(MeshError):
             statuses |= {one["run"]: one["status"] for one in get(node, "/detached-runs", timeout_s=60.0)}
