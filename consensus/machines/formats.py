@@ -40,6 +40,7 @@ SINCE: dict[type, int] = {
     **dict.fromkeys(runs.COMMANDS, 4),
     **dict.fromkeys(api_keys.COMMANDS, 4),
     **dict.fromkeys(promotions.COMMANDS, 4),
+    runs.CreateSweepMember: 5,
     rounds.OpenRankedRound: 5,
     rounds.ShowRanking: 5,
 }

@@ -10,6 +10,7 @@ An owner acknowledges a row once every listed copy has it, so every possible suc
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
@@ -20,6 +21,7 @@ from consensus.machines.values import Refusal, refuse
 
 MAX_RECORDS = 2000  # beyond this, the oldest ended run loses its record, but not its copies
 MAX_UNFINISHED = 200
+MAX_UNFINISHED_MEMBERS = 1800  # of sweeps, which are counted apart from other runs
 MAX_COMMAND_BYTES = 4096
 
 Status: TypeAlias = Literal["queued", "running", "paused", "done", "failed", "cancelled", "deleted"]
@@ -35,6 +37,15 @@ _TRANSITIONS: dict[Action, tuple[tuple[str, ...], Status]] = {
     "cancel": ((*UNFINISHED, "failed", "cancelled"), "cancelled"),
     "delete": (("paused", "done", "failed", "cancelled", "deleted"), "deleted"),
 }
+
+
+SWEEP_ID = re.compile(r"sweep-[0-9a-f]{10}")
+
+
+def sweep_of(run_id: str) -> str:
+    """Return the id of a run's sweep, or "". The id of a member is SWEEP.NUMBER."""
+    sweep, _, number = run_id.partition(".")
+    return sweep if number.isdecimal() and SWEEP_ID.fullmatch(sweep) else ""
 
 
 class RunSpec(msgspec.Struct, array_like=True, frozen=True):
@@ -90,6 +101,10 @@ class CreateRun(msgspec.Struct, array_like=True, frozen=True, tag="run.create"):
     budget: float | None = None
 
 
+class CreateSweepMember(CreateRun, array_like=True, frozen=True, tag="run.member"):
+    """Queue a member of a sweep. Earlier formats would count it against `MAX_UNFINISHED`."""
+
+
 class ClaimRun(msgspec.Struct, array_like=True, frozen=True, tag="run.claim"):
     """Make `copy.node` the owner in the next epoch, if `epoch` is still current."""
 
@@ -126,7 +141,7 @@ class ControlRun(msgspec.Struct, array_like=True, frozen=True, tag="run.control"
     budget: float | None = None
 
 
-Command: TypeAlias = CreateRun | ClaimRun | SetCopies | ReportRun | ControlRun
+Command: TypeAlias = CreateRun | CreateSweepMember | ClaimRun | SetCopies | ReportRun | ControlRun
 COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun)
 
 
@@ -180,7 +195,7 @@ class RunRecords:
             if record is not None:
                 return "this run exists already"
             created = RunRecord(command.run_id, command.spec, command.copies, command.copies[0].node, command.budget)
-            return self._why_full() or created
+            return self.why_full(command.run_id) or created
         if record is None:
             return "there is no such run"
         if not isinstance(command, ControlRun):
@@ -188,7 +203,7 @@ class RunRecords:
         allowed, status = _TRANSITIONS[command.action]
         if record.status not in allowed:
             return f"cannot {command.action} a run that is {record.status}"
-        if status == "queued" and record.status not in UNFINISHED and (full := self._why_full()):
+        if status == "queued" and record.status not in UNFINISHED and (full := self.why_full(command.run_id)):
             return full
         if command.action == "retry":
             record = replace(record, retry_failed=True, done=0)
@@ -196,10 +211,14 @@ class RunRecords:
             return record
         return replace(record, status=status, reason="", budget=command.budget or record.budget)
 
-    def _why_full(self) -> str | None:
-        if sum(one.status in UNFINISHED for one in self) < MAX_UNFINISHED:
+    def why_full(self, run_id: str, count: int = 1) -> str | None:
+        """Return why there is no room for `count` more unfinished runs like this one, or None."""
+        is_member = bool(sweep_of(run_id))
+        limit, kind = (MAX_UNFINISHED_MEMBERS, "members of sweeps") if is_member else (MAX_UNFINISHED, "runs")
+        unfinished = sum(bool(sweep_of(one.run_id)) == is_member for one in self if one.status in UNFINISHED)
+        if unfinished + count <= limit:
             return None
-        return f"the mesh has {MAX_UNFINISHED} unfinished runs; wait for one to end, or cancel one"
+        return f"the mesh has {unfinished} unfinished {kind}; wait for one to end, or cancel one"
 
 
 def _apply_fenced(record: RunRecord, command: ClaimRun | SetCopies | ReportRun) -> RunRecord | str:

@@ -64,6 +64,7 @@ class Placement:
             (one for one in members if one.state == "alive" and one.role == "node" and one.format >= FORMAT),
             key=lambda one: (
                 tags is not None and not can_run_code(one, tags),
+                tags is not None and not one.protocol_level,  # it would ignore the submitter's environment
                 rank(one) or STEADY,
                 _host(one) in hosts,
                 one.node_id not in self._preferred,

@@ -12,7 +12,7 @@ import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from consensus.machines.runs import ControlRun, Copy, CreateRun, RunSpec
+from consensus.machines.runs import ControlRun, Copy, CreateRun, CreateSweepMember, RunSpec, sweep_of
 from meshnode.core.fan_out import request_all
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
@@ -180,7 +180,8 @@ class Submitter:
                 await reuse_rows(run, reused, [self._destination(run.run_id, one, reused, holders) for one in copies])
             spec = spec if total is None else replace(spec, total=total())
             is_proposed = True
-            await self._mesh.state.propose(CreateRun(run.run_id, spec, copies, budget_usd))
+            create = CreateSweepMember if sweep_of(run.run_id) else CreateRun
+            await self._mesh.state.propose(create(run.run_id, spec, copies, budget_usd))
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None
