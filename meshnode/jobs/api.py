@@ -38,6 +38,7 @@ from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
+from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.terms import Prices, checked_prices, prices_part, write_prices
 from meshnode.jobs.workspace import remove_leftovers
@@ -115,7 +116,8 @@ class Jobs:
         self._detached = detached
         self._site = site
         self._accepts = slots > 0
-        detached.register(KIND, JobHost(mesh, detached.placement.for_code({}), site, slots).execute, JobHandle)
+        self.host = JobHost(mesh, detached.placement.for_code({}), site, slots)
+        detached.register(KIND, self.host.execute, JobHandle)
 
     async def submit(
         self,
@@ -318,7 +320,7 @@ async def _deltas(
     if reused is not None:
         if versions := await reused.part(parts.VERSIONS):
             yield Delta(parts=[Part(parts.VERSIONS, versions)])
-        for page in await choice_pages(reused.part):
+        for page in await choice_pages(reused.part) + await decision_parts(reused):
             yield Delta(parts=[page])
     if request.secrets:  # last, so that an interrupted upload leaves none behind
         yield Delta(parts=[seal(keys, run.run_id, request.secrets)])

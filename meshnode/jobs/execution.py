@@ -9,16 +9,18 @@ which ends it.
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from consensus.machines.runs import sweep_of
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import secrets_of
@@ -40,13 +42,14 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.replay.shared_attempt import SharedAttempt
 from meshnode.jobs.result_list import UnstoredFiles
 from meshnode.jobs.result_parts import ResultParts
 from meshnode.jobs.results import AttemptResults
 from meshnode.jobs.terms import stored_terms
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.verdict import JobVerdict, caveats
-from meshnode.jobs.workspace import Workspace, home_variables, install_hooks
+from meshnode.jobs.workspace import TAGS_VARIABLE, Workspace, home_variables, install_hooks
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import KEY_VARIABLE
 from meshnode.models.limits.run_budget import account_of_run
@@ -62,7 +65,6 @@ from meshnode.storage.runs import State
 
 FLUSH_S = 0.1
 EVALUATIONS_S = 1.0
-REMOTE_BUDGET_S = 1.0
 HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
 
 
@@ -113,6 +115,7 @@ class Execution:
         self._job = JobReader.in_store(writer.store, run_id)
         self._workspace = Workspace(site.folder / run_id)
         self._gateway: AttemptGateway | None = None
+        self.shared: SharedAttempt | None = None
         self._activity = "preparing its files and packages"
         self._is_finishing = False  # the command has ended, or is being ended
         self._has_started = self._has_succeeded = False
@@ -219,11 +222,12 @@ class Execution:
             keys = dict.fromkeys(project.key_names, gateway.environment[KEY_VARIABLE])
             launch = self._launch(environment, keys | secrets, gateway)
             self._activity, self._state.is_running = "", True
-            with self._verdict.watching(self._state, gateway):
+            self.shared = SharedAttempt(attempt, gateway, self._log)
+            with closing(self.shared), self._verdict.watching(self._state, gateway):
                 await self._store()  # before the first side effect
                 ending = await self._run_until_interrupted(launch, gateway)
             self._has_succeeded = not ending.reason
-        ending = await self._verdict.judge(site.mesh, self._run_id, self._state, ending)
+        ending = self._verdict.judge(self._state, ending)
         if not (ending.reason or gateway.report.recorded + gateway.report.requested + gateway.counts.failed):
             await self._warn_of_unseen_requests()
         self._state.exit_code = ending.code
@@ -232,8 +236,8 @@ class Execution:
 
     async def _warn_of_unseen_requests(self) -> None:
         mesh = self._site.mesh
-        has_budget = mesh.state.machine.ledger.rules(account_of_run(self._run_id)) is not None
-        if has_budget and await spent_on(mesh, self._run_id) is None:  # its remote programs are not recorded either
+        has_budget = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id)) is not None
+        if has_budget and await spent_on(mesh, self._run_id) is None:
             self._state.warning = "; ".join(filter(None, (self._state.warning, _UNSEEN)))
             self._warn(_UNSEEN)
 
@@ -275,6 +279,7 @@ class Execution:
             **workspace.variables(self._run_id, spec.seed),
             **(home_variables() if self._site.is_submitters else {}),
             **self._site.mesh_variables(),
+            TAGS_VARIABLE: json.dumps(spec.tags),
             **environment.variables,
             **spec.env,
             **secrets,
@@ -306,13 +311,12 @@ class Execution:
 
     async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:
         command = asyncio.create_task(run_command(launch, self._log, lambda: not self._writer.is_lost))
-        interruptions = [asyncio.create_task(one) for one in (gateway.interrupted(), _remote_budget_error(gateway))]
-        tasks: list[asyncio.Task[object]] = [command, *interruptions]
+        interruption = asyncio.create_task(gateway.interrupted())
+        tasks: list[asyncio.Task[object]] = [command, interruption]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for interruption in interruptions:
-                if interruption.done():
-                    raise interruption.result()
+            if interruption.done():
+                raise interruption.result()
         finally:
             self._is_finishing = True
             gateway.stop_spending()
@@ -321,9 +325,6 @@ class Execution:
             while not all(task.done() for task in tasks):
                 with suppress(asyncio.CancelledError):  # its folder must outlive it, also if the node stops meanwhile
                     await asyncio.wait(tasks)
-        error, _ = await asyncio.gather(gateway.remote_budget_error(), gateway.count_remote_requests())
-        if error is not None:
-            raise error  # the script may have scored it as 0, so its exit code means nothing
         return command.result()
 
     async def _open_results(self, project: Project) -> AttemptResults:
@@ -447,14 +448,6 @@ def describe_replay(report: ReplayReport) -> str:
     """Return one line on how much an attempt replayed."""
     line = f"replayed {report.replayed:,} of {report.recorded:,} recorded responses, and requested {report.requested:,}"
     return f"{line}; {report.masked:,} matched only with another time, id or folder" if report.masked else line
-
-
-async def _remote_budget_error(gateway: AttemptGateway) -> MeshError:
-    """Wait until a budget rejects a request of the script's remote programs."""
-    while True:
-        await asyncio.sleep(REMOTE_BUDGET_S)
-        if (error := await gateway.remote_budget_error(asks_all=False)) is not None:
-            return error
 
 
 def _is_notebook(script: str | None) -> bool:

@@ -1,25 +1,34 @@
-"""Executes the jobs that this node has claimed: here if there is room, or else on another host that has room."""
+"""Executes the jobs that this node has claimed: each on the emptiest of the steadiest hosts that have room."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+import shutil
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
 from typing import Any, ClassVar
 
+import msgspec
 import structlog
 
 from consensus.machines.runs import Copy, RunRecord
+from meshnode.core.fan_out import request_all
 from meshnode.core.host.setup_advice import start_with
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.detached.placement import Placement, can_run_code
 from meshnode.errors import MeshError, Unreachable
+from meshnode.jobs import process
 from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.recovery import recover_files
+from meshnode.jobs.replay.shared_attempt import SharedAttempt, serve_attempts
 from meshnode.mesh import Member, Mesh, Request
+from meshnode.state.replication.steadiness import STEADY, rank
 
 log = structlog.get_logger("meshnode.jobs")
 
@@ -33,20 +42,27 @@ class JobSlots:
     """The slots of one host. Jobs that wait anywhere in the mesh poll `reserve`."""
 
     def __init__(self, capacity: int) -> None:
-        self._capacity = capacity
+        self.capacity = capacity
         self._taken: dict[str, float] = {}  # until when
-        self._waiting: dict[str, tuple[int, float]] = {}  # time of creation, and of the last poll
+        self._waiting: dict[str, tuple[tuple[int, str], float]] = {}  # by queue: its oldest job, and its last poll
 
-    def reserve(self, run_id: str, created_ms: int, now: float) -> bool:
-        """Return whether the job has a slot, which it must occupy within `RESERVED_S`."""
+    def taken(self, now: float) -> Collection[str]:
+        """Return the jobs that have a slot."""
         self._taken = {run: until for run, until in self._taken.items() if until > now}
-        self._waiting = {run: entry for run, entry in self._waiting.items() if now - entry[1] < WAITING_S}
-        if run_id not in self._taken:
-            self._waiting[run_id] = created_ms, now
-            ahead = sum((created, run) < (created_ms, run_id) for run, (created, _) in self._waiting.items())
-            if len(self._taken) + ahead >= self._capacity:
+        return self._taken.keys()
+
+    def reserve(self, run_id: str, created_ms: int, now: float, queue: str = "", seen: int | None = None) -> bool:
+        """Return whether the job has a slot, which it must occupy within `RESERVED_S`.
+
+        queue: the one that it heads. seen: the number of jobs for which it chose this host; with more, it gets none.
+        """
+        self._waiting = {name: entry for name, entry in self._waiting.items() if now - entry[1] < WAITING_S}
+        if run_id not in (taken := self.taken(now)):
+            self._waiting[queue or run_id] = (created_ms, run_id), now
+            ahead = sum(position < (created_ms, run_id) for position, _ in self._waiting.values())
+            if len(taken) + ahead >= self.capacity or (seen is not None and len(taken) > seen):
                 return False
-            del self._waiting[run_id]
+            del self._waiting[queue or run_id]
             self._taken[run_id] = now + RESERVED_S
         return True
 
@@ -67,6 +83,42 @@ class ReserveJobSlot(Request[bool], array_like=True, frozen=True):
 
     run_id: str
     created_ms: int
+    queue: str = ""
+    seen: int | None = None
+
+
+class JobLoad(msgspec.Struct, frozen=True):
+    """A host's taken and total job slots."""
+
+    jobs: int = 0
+    job_slots: int = 0
+    is_disk_full: bool = False
+
+
+class GetJobLoad(Request[JobLoad], array_like=True, frozen=True):
+    """Requests a host's load."""
+
+    command: ClassVar[str] = "mesh.jobs.load"
+    reply: ClassVar[Any] = JobLoad
+
+
+@dataclass
+class _Queue:
+    """This node's waiting jobs with equal tags, by age. Only the oldest polls the hosts."""
+
+    name: str
+    jobs: dict[tuple[int, str], tuple[asyncio.Event, LiveProgress]] = field(default_factory=dict)
+    reason: str = "choosing a host"
+
+    def wake(self) -> None:
+        if self.jobs:
+            self.jobs[min(self.jobs)][0].set()
+
+    def report(self, reason: str) -> None:
+        if reason != self.reason:
+            self.reason = reason
+            for _, live in self.jobs.values():
+                live.details = {"queued": True, "waiting": reason}
 
 
 class JobHost:
@@ -78,7 +130,31 @@ class JobHost:
         self._site = site
         self._slots = JobSlots(slots)
         self._clock = asyncio.get_running_loop().time
-        mesh.serve(ReserveJobSlot, lambda wish, _: self._slots.reserve(wish.run_id, wish.created_ms, self._clock()))
+        self._queues: dict[str, _Queue] = {}
+        self._executions: dict[str, Execution] = {}
+        serve_attempts(mesh, self._attempt)
+        mesh.serve(GetJobLoad, lambda _, __: self.load())
+        mesh.serve(
+            ReserveJobSlot,
+            lambda wish, _: self._slots.reserve(wish.run_id, wish.created_ms, self._clock(), wish.queue, wish.seen),
+        )
+
+    def load(self) -> JobLoad:
+        """Return this host's load."""
+        is_full = False
+        with suppress(OSError):  # no job has created the folder yet
+            is_full = self._slots.capacity > 0 and shutil.disk_usage(self._folder).free < process.RESERVE_BYTES
+        return JobLoad(len(self._slots.taken(self._clock())), self._slots.capacity, is_full)
+
+    @cached_property
+    def _folder(self) -> Path:
+        return self._site().folder.parent
+
+    def _attempt(self, run_id: str) -> SharedAttempt:
+        execution = self._executions.get(run_id)
+        if execution is None or execution.shared is None or not execution.shared.is_open:
+            raise Unreachable("the job's attempt has ended")
+        return execution.shared
 
     async def execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
         """Wait for a slot, and run one attempt in it."""
@@ -87,52 +163,112 @@ class JobHost:
         if (state := await job.state()).exit_code == 0 and not state.is_running:
             live.done = state.replay.recorded + state.replay.requested
             return  # a pause or a crash came between the command's success and its report
-        await self._wait_for_slot(record, (await job.spec()).tags, writer, live)
+        spec = await job.spec()
+        has_files_here = bool(spec.keep) and state.host == self._mesh.me.name  # some may be too large to store
+        await self._place(record, spec.tags, writer, live, has_files_here)
         self._slots.occupy(record.run_id)
         try:
-            execution = Execution(self._site(), record.run_id, writer, live)
+            execution = self._executions[record.run_id] = Execution(self._site(), record.run_id, writer, live)
             await execution.run(is_stopped_by_user=lambda: self._is_stopped_by_user(record))
         finally:
             self._slots.release(record.run_id)
+            self._executions.pop(record.run_id, None)
+            for queue in self._queues.values():
+                queue.wake()
 
     def _is_stopped_by_user(self, claimed: RunRecord) -> bool:
         """Only a user changes the status during an attempt. It is "queued" if they have already resumed the job."""
         record = self._mesh.state.machine.runs.get(claimed.run_id)
         return record is None or (record.epoch == claimed.epoch and record.status != "running")
 
-    async def _wait_for_slot(
-        self, record: RunRecord, tags: dict[str, str], writer: CopyWriter, live: LiveProgress
+    async def _place(
+        self, record: RunRecord, tags: dict[str, str], writer: CopyWriter, live: LiveProgress, has_files_here: bool
     ) -> None:
         """Return once this node has a slot for the job. Raises Unreachable after handing it to another host."""
-        me, wish = self._mesh.me.node_id, ReserveJobSlot(record.run_id, record.spec.created_ms)
-        while True:
-            hosts = [one for one in self._placement.candidates() if can_run_code(one, tags)]
-            reason = (
-                f"all job slots are taken on {', '.join(one.name for one in hosts[:5])}"
-                if hosts
-                else no_host(self._mesh, tags)
-            )
-            for host in sorted(hosts, key=lambda one: one.node_id != me):  # staying here saves copying the files
-                try:
-                    if not await self._mesh.request(host.node_id, wish, timeout_s=REQUEST_S):
-                        continue
-                    if host.node_id == me:
-                        return
-                    live.details = {"queued": True, "waiting": f"moving to {host.name}"}
-                    await self._move(record.run_id, host, writer)
-                except MeshError as error:
-                    reason = f"cannot move to {host.name}: {error}"
-                else:
-                    raise Unreachable(f"the job has moved to {host.name}")
-            live.details = {"queued": True, "waiting": reason}
-            writer.check()
-            await asyncio.sleep(POLL_S)
+        me = self._mesh.me.node_id
+        penalties = {me: -1} if has_files_here else {}
+        while record.run_id not in self._slots.taken(self._clock()):
+            if (host := await self._wait_for_slot(record, tags, writer, live, penalties)).node_id == me:
+                return
+            live.details = {"queued": True, "waiting": f"moving to {host.name}"}
+            try:
+                await self._move(record.run_id, host, writer)
+            except MeshError as error:
+                penalties[host.node_id] = penalties.get(host.node_id, 0) + 1
+                live.details = {"queued": True, "waiting": f"cannot move to {host.name}: {error}"}
+                await asyncio.sleep(POLL_S)
+            else:
+                raise Unreachable(f"the job has moved to {host.name}")
+
+    async def _wait_for_slot(
+        self, record: RunRecord, tags: dict[str, str], writer: CopyWriter, live: LiveProgress, penalties: dict[str, int]
+    ) -> Member:
+        """Return a host that has reserved a slot. penalties: by host; they take precedence over all else."""
+        name, position = f"{self._mesh.me.node_id} {sorted(tags.items())}", (record.spec.created_ms, record.run_id)
+        queue, woken = self._queues.setdefault(name, _Queue(name)), asyncio.Event()
+        queue.jobs[position], live.details = (woken, live), {"queued": True, "waiting": queue.reason}
+        try:
+            while True:
+                writer.check()
+                woken.clear()
+                is_first = position == min(queue.jobs)
+                if is_first and (host := await self._reserve(record, tags, queue, penalties)) is not None:
+                    return host
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_S if is_first else None):
+                        await woken.wait()
+        finally:
+            del queue.jobs[position]
+            queue.wake()
+            if not queue.jobs:
+                del self._queues[name]
+
+    async def _reserve(
+        self, record: RunRecord, tags: dict[str, str], queue: _Queue, penalties: dict[str, int]
+    ) -> Member | None:
+        hosts = [one for one in self._placement.candidates() if can_run_code(one, tags)]
+        loads = await job_loads(self._mesh, hosts)
+        usable = sorted(ranked_hosts(hosts, loads, record), key=lambda one: penalties.get(one.node_id, 0))
+        for host in usable:
+            load = loads.get(host.node_id, JobLoad())
+            with suppress(MeshError):
+                wish = ReserveJobSlot(record.run_id, record.spec.created_ms, queue.name, load.jobs)
+                if await self._mesh.request(host.node_id, wish, timeout_s=REQUEST_S):
+                    return host
+            if load.jobs < load.job_slots and await job_loads(self._mesh, [host]) != {host.node_id: load}:
+                queue.wake()  # another node has placed a job there meanwhile
+                return None
+        names = ", ".join(sorted(one.name for one in usable or hosts)[:5])
+        queue.report(f"all job slots are taken on {names}" if hosts else no_host(self._mesh, tags))
+        return None
 
     async def _move(self, run_id: str, host: Member, writer: CopyWriter) -> None:
         await writer.hand_over(Copy((await self._placement.store_of(host)).id, host.node_id))
         log.info("moved a job to a host with room", run=run_id, host=host.name)
         with suppress(MeshError):  # best effort: the new owner also checks periodically
             await self._mesh.request(host.node_id, PollOwner(run_id, wake=True), timeout_s=REQUEST_S)
+
+
+async def job_loads(mesh: Mesh, members: Iterable[Member]) -> dict[str, JobLoad]:
+    """Return the loads of those members that accept jobs and respond, by id."""
+    hosts = (one.node_id for one in members if one.accepts_apps and one.protocol_level and one.state == "alive")
+    return (await request_all(mesh, hosts, GetJobLoad(), timeout_s=REQUEST_S)).replies
+
+
+def ranked_hosts(hosts: list[Member], loads: dict[str, JobLoad], record: RunRecord) -> list[Member]:
+    """Return the hosts to try for a job, best first. Among equal ones, those that have its files come first.
+
+    An earlier release ignores the submitter's environment. Like a full disk, it is used only if there is nothing else.
+    """
+    if any(one.protocol_level for one in hosts):
+        hosts = [one for one in hosts if one.node_id in loads]
+        hosts = [one for one in hosts if not loads[one.node_id].is_disk_full] or hosts
+
+    def key(host: Member) -> tuple[float, ...]:
+        load, lacks_copy = loads.get(host.node_id, JobLoad()), all(one.node != host.node_id for one in record.copies)
+        return rank(host) or STEADY, load.jobs / max(1, load.job_slots), host.node_id != record.owner, lacks_copy
+
+    return sorted(hosts, key=key)
 
 
 def no_host(mesh: Mesh, tags: dict[str, str]) -> str:

@@ -77,8 +77,12 @@ class JobLog:
 
     def add_note(self, note: str) -> None:
         """Append a line of meshnode's own."""
+        self.add_lines(f"[meshnode: {note}]\n")
+
+    def add_lines(self, text: str) -> None:
+        """Append whole lines that do not come from the command."""
         last = self._pending[-1][-1] if self._pending else self._page[-1:].decode(errors="replace")
-        self._append(("" if last in ("", "\n") else "\n") + f"[meshnode: {note}]\n")
+        self._append(("" if last in ("", "\n") else "\n") + text)
 
     def take_parts(self, *, is_final: bool = False) -> list[Part]:
         """Return the pages that the next batch of output changes; none if there is nothing to store.

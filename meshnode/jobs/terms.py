@@ -1,9 +1,8 @@
-"""The terms on which a job's model requests are sent, on its own host and on those of its remote programs."""
+"""The terms on which a job's model requests are sent."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, TypeAlias
@@ -17,16 +16,13 @@ from meshnode.detached.chunks import Read, read_part
 from meshnode.detached.copy_writer import WRITE_S
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import WriteCopy
-from meshnode.detached.shipment import read_any_copy
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.evaluation.request_rows import KIND
 from meshnode.mesh import Mesh
 from meshnode.models.request_types import Call, with_changes
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import user_in
 
 PRICES_PART = 150  # see `parts`
-MAX_CACHED = 256
 
 #: Dollars per million input and output tokens, by model.
 Prices: TypeAlias = Mapping[str, tuple[float, float]]
@@ -96,25 +92,3 @@ async def stored_terms(store: LocalStore, run_id: str) -> JobTerms:
     """Read a job's terms from this node's copy. Raises StorageError."""
     run = await store.call(lambda copies: copies.load_run(run_id))
     return JobTerms(run.settings.get("by", ""), await read_prices(partial(store.read, run_id)))
-
-
-class RemoteJobTerms:
-    """Finds the terms for requests that a job's programs send from outside its attempt's gateway."""
-
-    def __init__(self, mesh: Mesh) -> None:
-        self._mesh = mesh
-        self._by_epoch: dict[tuple[str, int], JobTerms] = {}  # prices change only between attempts
-
-    async def apply(self, call: Call) -> Call:
-        """Return a request under its job's terms, or unchanged if its run is no job."""
-        record = self._mesh.state.machine.runs.get(call.origin.run)
-        if record is None or record.spec.kind != KIND:
-            return call
-        if (terms := self._by_epoch.get(key := (record.run_id, record.epoch))) is None:
-            terms = JobTerms(record.spec.by)
-            with suppress(MeshError):  # most requests need no price, and the next one tries again
-                prices = await read_prices(partial(read_any_copy, self._mesh, record.run_id))
-                terms = self._by_epoch[key] = JobTerms(record.spec.by, prices)
-            if len(self._by_epoch) > MAX_CACHED:
-                del self._by_epoch[next(iter(self._by_epoch))]
-        return terms.apply(call)

@@ -11,12 +11,10 @@ from msgspec.structs import replace
 from meshnode.core.text.money import dollars
 from meshnode.detached.ownership import RunPaused
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
-from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.attempt import AttemptProgress, JobTotals
 from meshnode.jobs.parts import JobState
 from meshnode.jobs.process import Ending
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway
-from meshnode.mesh import Mesh
 
 MAX_STALLS = 3  # interrupted attempts in a row without progress
 LONGER = 1.5  # an attempt without new responses has made progress if it outlasted all earlier ones by this factor
@@ -88,15 +86,12 @@ class JobVerdict:
             paid_again_usd=earlier.paid_again_usd + (counts.usd * repeated / report.requested if repeated > 0 else 0.0),
         )
 
-    async def judge(self, mesh: Mesh, run_id: str, state: JobState, ending: Ending) -> Ending:
+    def judge(self, state: JobState, ending: Ending) -> Ending:
         """Return the job's ending, which is a failure if it sent model requests and none succeeded."""
         self.update(state, 0.0)
         totals = state.totals
         has_own_server = self._gateway is not None and self._gateway.checks.has_own_server  # whose successes are unseen
         if totals.succeeded or not totals.failed or has_own_server:
-            return ending
-        spent = await spent_on(mesh, run_id)  # includes those of remote programs on hosts that were lost
-        if spent is not None and spent.calls > totals.failed:
             return ending
         problem = f"no model request succeeded ({totals.failed:,} failed): {totals.first_error}"
         return Ending(ending.code or 1, f"{ending.reason}; {problem}" if ending.reason else problem)

@@ -20,7 +20,7 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,12 +29,14 @@ from meshnode.core.text.redaction import url_secrets
 from meshnode.errors import StorageError
 from meshnode.jobs.downloads import LOCATION_VARIABLES
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
+from meshnode.programs.script_state import WORKER_VARIABLE
 from meshnode.shipping.overlay import Environment
 
 STARTUP = Path(__file__).with_name("startup")
 JOB_VARIABLE = "_MESHNODE_JOB"
 FOLDER_VARIABLE = "_MESHNODE_JOB_FOLDER"
 SEED_VARIABLE = "_MESHNODE_JOB_SEED"
+TAGS_VARIABLE = "_MESHNODE_JOB_TAGS"  # as JSON
 #: These describe the host. Nothing else of the node's environment reaches a job.
 HOST_VARIABLES = (
     *("PATH", "LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_VISIBLE_DEVICES"),
@@ -210,6 +212,12 @@ def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the part of a node's environment that a job gets."""
     given = {name: environment[name] for name in HOST_VARIABLES if name in environment}
     return {name: value for name, value in given.items() if not url_secrets(value)}
+
+
+def worker_variables(argv: Sequence[str]) -> dict[str, str]:
+    """Return the variables that make a worker take on a script's arguments, and compare its state with the script's."""
+    of_host = [*HOST_VARIABLES, "HOME", "USER", "TMPDIR", "PYTHONPATH", "VIRTUAL_ENV", JOB_VARIABLE]
+    return {WORKER_VARIABLE: json.dumps({"argv": argv, "of_host": of_host})}
 
 
 def home_variables() -> dict[str, str]:

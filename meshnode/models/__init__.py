@@ -7,8 +7,6 @@
     middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight
     responses         streams, token usage and errors
     limits            mesh-wide rate limits and budgets
-    refused_runs      the runs whose callers got a budget error
-    remote_requests   the outcomes of the requests of jobs' remote programs
     translation       converts between API formats
     providers         adapters for OpenAI-compatible servers, Anthropic, Gemini and plugins
     http_client       pooled HTTP connections to model servers

@@ -1,4 +1,4 @@
-"""Sends the model requests of a client inside a job to the job's gateway, which budgets, records and replays them."""
+"""Sends the model requests of a job's clients and workers to its gateway, which budgets, records and replays them."""
 
 from __future__ import annotations
 

@@ -54,8 +54,6 @@ from meshnode.models.limits.spend_records import GetSpend, SpendRecords
 from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.middleware.failure_advice import with_failure_advice
 from meshnode.models.middleware.throttle import Throttle
-from meshnode.models.refused_runs import RefusedRuns
-from meshnode.models.remote_requests import RemoteJobRequests
 from meshnode.models.request_types import PATHS, Answer, Backend, BackendMiddleware, Call, Origin, Usage, with_changes
 from meshnode.models.routing.advertisements import (
     GetOffers,
@@ -123,14 +121,12 @@ class Models:
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
         self.relay: JobRelay | None = None  # set in a client that runs inside a job
-        self.job_terms: Callable[[Call], Awaitable[Call]] | None = None  # applies those of a request's job
+        self.job_backend: Callable[[str], Awaitable[Backend | None]] | None = None  # by run: a job's gateway
         self._peer_requests = PeerRequests(mesh, self._endpoints, lambda: self.advertiser.is_leaving)
         self.spending = SpendRecords(config.data_dir)
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
         publish_quota_waiters(mesh.live, self.limits)
-        self._refused_runs = RefusedRuns(mesh)
-        self._remote_job_requests = RemoteJobRequests(mesh)
         self.direct = DirectRequests(self.limits, self.spending)
         self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
@@ -153,30 +149,16 @@ class Models:
 
         Raises UnknownMethod (no such model), Unreachable, Overloaded, MeshTimeout, InvalidInput, RemoteError.
         """
-        if call.origin.run and not call.is_job and self.relay is None:
-            return await self.ask_for_run(call, self._ask_observed)
-        return await self._ask_observed(call)
-
-    async def ask_for_run(self, call: Call, send: Backend) -> Answer:
-        """Send a run's request. If it comes from a job's remote program, it gets the job's terms and is counted."""
-        if self.job_terms is not None:
-            call = await self.job_terms(call)
-        return await self._remote_job_requests.counted(call, send(call))
-
-    def _ask_observed(self, call: Call) -> Awaitable[Answer]:
-        return self.observed(call, tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
+        return await self.observed(call, tracked(call, self._ask(call)) if call.origin.mark else self._ask(call))
 
     async def observed(self, call: Call, request: Awaitable[Answer]) -> Answer:
-        """Await a request, counting it as in flight and noting a budget error for its run."""
+        """Await a request, counting it as in flight."""
         self.in_flight += 1
         try:
             answer = await request
-        except BaseException as error:
+        except BaseException:
             self._finished()
-            await self._refused_runs.observe(call.origin.run, error)
             raise
-        if answer.status >= 400:
-            await self._refused_runs.observe(call.origin.run, answer)
         answer.when_read(self._finished)
         if call.origin.mark:
             answer.when_read(partial(_count_task_cost, call))
@@ -186,9 +168,12 @@ class Models:
         self.in_flight -= 1
 
     async def _ask(self, call: Call) -> Answer:
-        if self.relay is not None and call.model not in self._endpoints and call.form in PATHS:
-            send: Backend = self.relay.ask
-        else:
+        send: Backend | None = None
+        if self.relay is not None:
+            send = self.relay.ask if call.model not in self._endpoints and call.form in PATHS else None
+        elif call.origin.run and not call.is_job and self.job_backend is not None and call.form in PATHS:
+            send = await self.job_backend(call.origin.run)
+        if send is None:
             if not self._is_known(call.model):
                 call = with_changes(call, model=await self._look_for(call.model))
             send = self._dispatcher.ask

@@ -17,7 +17,6 @@ from meshnode.detached.api import DetachedRuns
 from meshnode.detached.execution import Engine
 from meshnode.gateway.http.server import listen
 from meshnode.jobs.api import Jobs
-from meshnode.jobs.terms import RemoteJobTerms
 from meshnode.models.cache import TAG as LM_CACHE_TAG
 from meshnode.models.cache import shard_bytes
 from meshnode.models.cache.service import LmCache
@@ -160,7 +159,6 @@ class Assembly:
 
     def _jobs(self, detached: DetachedRuns, models: Models, core: CoreComponents) -> Jobs:
         config = self.config
-        models.job_terms = RemoteJobTerms(self.mesh).apply
         site = partial(job_site, config, self.mesh, models, core.variables, core.secured)
         return Jobs(self.mesh, detached, site, slots=0 if config.accept_apps is None else config.job_slots)
 

@@ -109,6 +109,11 @@ class CodePools:
         else:
             self._add(entry)
 
+    async def discard(self, key: Hashable) -> None:
+        """Stop a pool, with the tasks that it still has."""
+        for entry in [one for one in self._entries if one.key == key]:
+            await asyncio.shield(self._remove(entry))
+
     async def close(self) -> None:
         """Stop all pools."""
         self._is_closed = True
@@ -143,7 +148,7 @@ class CodePools:
                 self._remove(entry)
         self._timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep) if self._entries else None
 
-    def _remove(self, entry: _Entry) -> None:
+    def _remove(self, entry: _Entry) -> asyncio.Task[None]:
         async def stop() -> None:
             await asyncio.gather(entry.ready, return_exceptions=True)
             await entry.stack.aclose()
@@ -152,3 +157,4 @@ class CodePools:
         entry.ready.cancel()
         self._closing.add(task := asyncio.create_task(stop()))
         task.add_done_callback(self._closing.discard)
+        return task

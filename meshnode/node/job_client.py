@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
+import sys
+from contextlib import suppress
 from pathlib import Path
 
+from channels.text import readable
 from meshnode.core.config.node import Config
+from meshnode.core.text.json_text import to_json
+from meshnode.errors import UnknownMethod
+from meshnode.jobs.replay.shared_attempt import ExchangeDecision
+from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
-from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE
+from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, TAGS_VARIABLE
 from meshnode.mesh import Mesh
 from meshnode.models.job_relay import JobRelay
 from meshnode.models.service import Models
+from meshnode.optimization.results import HeldOut
 from meshnode.programs.app import App
 from meshnode.programs.import_guard import is_unguarded
 from meshnode.programs.tasks.run_code import RunCode
@@ -39,7 +49,34 @@ async def job_code(mesh: Mesh, app: App | None) -> RunCode | None:
     if not any(member.accepts_apps for member in mesh.members()):
         return None
     await mesh.state.barrier("linearizable")
-    return None if mesh.state.machine.runs.get(run_id) is None else RunCode(location, run=run_id)
+    if (record := mesh.state.machine.runs.get(run_id)) is None:
+        return None
+    return RunCode(location, run=run_id, epoch=record.epoch, argv=tuple(map(readable, sys.argv)))
+
+
+def job_tags() -> dict[str, str]:
+    """Return the tags that every host which works for this process's job must have."""
+    return dict(json.loads(os.environ.get(TAGS_VARIABLE, "{}")))
+
+
+class JobSelections:
+    """Stores the demo selections of this process in its job; see `SelectingJob`."""
+
+    def __init__(self, mesh: Mesh, app: App | None) -> None:
+        self._mesh = mesh
+        self._variables = to_json({name: one.get() for name, one in app.variables.items()} if app else {})
+
+    async def exchange(self, identity: bytes, decision: bytes | None = None) -> bytes | None:
+        """Return the stored decision, or else store this one."""
+        if (record := self._mesh.state.machine.runs.get(os.environ[JOB_VARIABLE])) is not None:
+            key = hashlib.sha256(identity + self._variables).digest()
+            with suppress(UnknownMethod):  # its host has an earlier release
+                return await self._mesh.request(record.owner, ExchangeDecision(record.run_id, key, decision))
+        return None
+
+    def report(self, held_out: HeldOut) -> None:
+        """Make a held-out score the job's."""
+        report_result({"held-out score": f"{held_out.score:.2f} on {held_out.examples} examples"}, held_out.score)
 
 
 def _location_in_job(app: App) -> str | None:

@@ -5,8 +5,9 @@ Decision logic belongs in the components, not here.
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -17,6 +18,7 @@ from meshnode.core.host import file_descriptors
 from meshnode.core.host.node_registry import node_token
 from meshnode.core.logs import restore_logs
 from meshnode.core.node_identity import Identity
+from meshnode.core.serialization import pack
 from meshnode.core.task_context import scored_run
 from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import within
@@ -27,7 +29,7 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
-from meshnode.evaluation.scheduler.code_view import view_for
+from meshnode.evaluation.scheduler.code_view import view_for, view_with_tags
 from meshnode.evaluation.variant_race import race_variants
 from meshnode.jobs.workspace import JOB_VARIABLE
 from meshnode.mesh import Mesh
@@ -36,14 +38,16 @@ from meshnode.node.components import NodeComponents
 from meshnode.node.core_assembly import CoreAssembly
 from meshnode.node.core_node import CoreNode
 from meshnode.node.http_setup import NodeHttp
-from meshnode.node.job_client import job_code, job_relay
+from meshnode.node.job_client import JobSelections, job_code, job_relay, job_tags
 from meshnode.node.run_defaults import task_timeout, with_defaults
+from meshnode.optimization.demos.selection_run import selecting_job
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.optimizer import run_optimization
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import Programs
 from meshnode.optimization.request import optimization_request
 from meshnode.programs.app import check_app
+from meshnode.programs.script_state import snapshots
 from meshnode.programs.tasks.run_code import RunCode, stored_code
 from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.health import state_health, write_health
@@ -88,6 +92,7 @@ class Node(CoreNode):
         self.programs = Programs(self.mesh, lambda: self.app, lambda name: task_timeout(self.app, self.config, name))
         self.active_evaluations = ActiveEvaluations()
         self._job_code: RunCode | None = None
+        self._job_tags: dict[str, str] = {}
 
     async def _assemble(self, core: CoreAssembly) -> None:
         if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
@@ -104,6 +109,7 @@ class Node(CoreNode):
         if self.config.role == "client":
             self._job_code = await job_code(self.mesh, self.app)
             self.models.relay = job_relay(self.config, self.mesh, self.models)
+            self._job_tags = {} if self.models.relay is None else job_tags()
 
     async def _load_app(self, location: str) -> None:
         """Load the app in a thread, then undo any changes it made to logging."""
@@ -247,18 +253,23 @@ class Node(CoreNode):
                 f"the pipeline is a {type(pipeline).__name__}; give a meshnode.pipelines.Pipeline, or call a single "
                 "program by `ecosystems.call`"
             )
-        return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
+        mesh = self._view(None, ())
+        return await pipeline.run(mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
     @property
     def _app_mesh(self) -> Mesh:
         """The mesh for this process's app. Inside a job, hosts run that app from the job's files."""
-        return view_for(self.mesh, self._job_code, self.app.offered if self.app is not None else ())
+        return self._view(self._job_code, self.app.offered if self.app is not None else ())
+
+    def _view(self, code: RunCode | None, programs: Iterable[str]) -> Mesh:
+        return view_with_tags(view_for(self.mesh, code, programs), self._job_tags)
 
     async def _mesh_for_run(self, program: str) -> Mesh:
         """Return the view of the mesh in which a run keeps the code that it starts with."""
         if self._job_code is not None and self.app is not None and program in self.app.offered:
-            return self._app_mesh
-        return view_for(self.mesh, stored_code.get() or await deployed_code(self.mesh, program), [program])
+            taken = pack(await asyncio.to_thread(snapshots, self.app, [program]))
+            return self._view(replace(self._job_code, snapshots=taken), self.app.offered)
+        return self._view(stored_code.get() or await deployed_code(self.mesh, program), [program])
 
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
         if self._left.is_set():
@@ -271,12 +282,14 @@ class Node(CoreNode):
     ) -> AsyncIterator[tuple[Mesh, Mapping[str, Any]]]:
         options = await self._completed(program, {**given, "runs": given.get("store")})
         del options["runs"]  # a selection's argument of that name is a number
+        job = selecting_job.set(None if self.models.relay is None else JobSelections(self.mesh, self.app))
         payer = scored_run.set(os.environ.get(JOB_VARIABLE) or scored_run.get())
         try:
             with self._run_scope("select", program):
                 yield await self._mesh_for_run(program), options
         finally:
             scored_run.reset(payer)
+            selecting_job.reset(job)
 
     @contextmanager
     def _run_scope(self, operation: str, program: str) -> Iterator[None]:

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,14 +16,15 @@ from weakref import WeakSet
 import structlog
 
 from meshnode.core.host.setup_advice import start_with
+from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import open_shipment, read_any_copy
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod, Unreachable
+from meshnode.jobs.parts import JobSpec
 from meshnode.jobs.reader import JobReader
-from meshnode.jobs.replay.vendor_routes import JobVariables
-from meshnode.jobs.replay.worker_gateway import open_worker_gateway
-from meshnode.jobs.workspace import host_variables, install_hooks
+from meshnode.jobs.replay.worker_gateway import WorkerGateway, WorkerGateways
+from meshnode.jobs.workspace import FOLDER_VARIABLE, host_variables, install_hooks, worker_variables
 from meshnode.mesh import Mesh
-from meshnode.models.service import Models
+from meshnode.models.worker_socket import WorkerSocket
 from meshnode.node.code_pools import CodePools, Workers
 from meshnode.programs.tasks.run_code import OWN_FILES, RunCode
 from meshnode.shipping.project_cache import ProjectCache
@@ -42,14 +44,14 @@ OTHER_VERSION = "this host does not have the version of the app that the run sta
 class RunWorkers:
     """The workers beside a node's current app. start(host): starts a pool.
 
-    environment: for all workers. models: for those of jobs. Both are set before any worker starts.
+    environment: for all workers. gateways: for those of jobs. Both are set before any worker starts.
     """
 
     def __init__(
         self, config: Config, mesh: Mesh, store: AppStore | None, start: Callable[[ProcessHost], Awaitable[Workers]]
     ) -> None:
         self.environment: Mapping[str, str] = {}
-        self.models: Models | None = None
+        self.gateways: WorkerGateways | None = None
         self.pools = CodePools()
         self._config = config
         self._mesh = mesh
@@ -81,7 +83,9 @@ class RunWorkers:
         if code.is_shipped:
             if self._config.accept_apps is None:
                 raise UnknownMethod(f"this host runs no shipped code; {start_with('--accept-apps DIR')} to allow it")
-            return self.pools.use((code.files or code.run, code.app), partial(self._start_shipped, code, caller))
+            if code.is_job:
+                return self._of_job(code, caller)
+            return self.pools.use((code.files, code.app), partial(self._start_shipped, code, caller, None))
         if self._store is None:
             return None
         if current is None or _files(folder) not in code.deployed:
@@ -95,6 +99,19 @@ class RunWorkers:
                 raise UnknownMethod(OTHER_VERSION)
         self._current_needed_at = time.monotonic()
         return None
+
+    @asynccontextmanager
+    async def _of_job(self, code: RunCode, caller: str) -> AsyncIterator[Workers]:
+        assert self.gateways is not None
+        gateway = await self.gateways.join(code.run, code.epoch)
+        key = gateway, code.app, code.argv
+
+        def start(stack: AsyncExitStack) -> Awaitable[Workers]:
+            gateway.stack.push_async_callback(self.pools.discard, key)
+            return self._start_shipped(code, caller, gateway, stack)
+
+        async with gateway.task(), self.pools.use(key, start) as workers:
+            yield workers
 
     @asynccontextmanager
     async def _own_app(self, code: RunCode) -> AsyncIterator[Workers]:
@@ -112,23 +129,21 @@ class RunWorkers:
         self._hosts.add(host)
         return await self._started(host, stack)
 
-    async def _start_shipped(self, code: RunCode, caller: str, stack: AsyncExitStack) -> Workers:
+    async def _start_shipped(
+        self, code: RunCode, caller: str, gateway: WorkerGateway | None, stack: AsyncExitStack
+    ) -> Workers:
         assert self._config.accept_apps is not None
         cache = ProjectCache(self._config.accept_apps / "cache")
         variables = dict(self.environment)
         try:
             private = await stack.enter_async_context(cache.temporary_folder())
-            if code.is_job:
+            if gateway is not None:
                 job = JobReader(code.run, partial(read_any_copy, self._mesh, code.run))
                 spec, project = await job.spec(), await job.project()
-                if spec.secrets:
-                    raise AppError("a job's secrets stay on its own host")
                 content: Callable[[], AsyncIterator[bytes]] = partial(job.project_content, project)
                 script = spec.script
-                assert self.models is not None
-                gateway = open_worker_gateway(self.models, code.run, JobVariables(env=spec.env, direct=spec.direct))
-                variables = {**host_variables(os.environ), "HOME": str(private), **spec.env, **variables}
-                variables |= await stack.enter_async_context(gateway)
+                variables = {"HOME": str(private), **await self._job_variables(code, spec, gateway, stack)}
+                (private / ".env").write_bytes(project.outer_dotenv)
             else:
                 (project, content), script = await open_shipment(self._mesh, code, caller), code.script
             folder = private / f"project-{project.digest[:12]}"  # workers report the digest in the name
@@ -141,13 +156,27 @@ class RunWorkers:
             raise AppError(str(error)) from None
         except (MeshError, OSError) as error:  # not the project's fault
             raise Unreachable(f"cannot fetch the run's code: {error}") from None
-        interpreter = Interpreter(environment.python, path=[], inherits=not code.is_job)
+        interpreter = Interpreter(environment.python, path=[])
         variables |= environment.variables
-        if code.is_job:
+        if gateway is not None:
+            interpreter = replace(interpreter, inherits=False, output=gateway.output)
             keys = dict.fromkeys(project.key_names, variables["OPENAI_API_KEY"])
-            variables = install_hooks(environment, keys | variables, folder)
+            variables = install_hooks(environment, keys | variables | {FOLDER_VARIABLE: str(folder)}, folder)
         host = ProcessHost(code.app, variables, folder=folder, interpreter=interpreter)
         return await self._started(host, stack)
+
+    async def _job_variables(
+        self, code: RunCode, spec: JobSpec, gateway: WorkerGateway, stack: AsyncExitStack
+    ) -> dict[str, str]:
+        """Return the environment of a job's workers. They get no shared cache, whose hits would not be recorded."""
+        assert self.gateways is not None
+        if spec.secrets or not can_run_code(self._mesh.me, spec.tags):
+            raise AppError("a job's secrets stay on its own host" if spec.secrets else "this host lacks the job's tags")
+        socket = WorkerSocket(gateway.relay.ask, None, cache_timeout_s=0.0, models=self.gateways.models)
+        stack.push_async_callback(socket.close)
+        await socket.open()
+        defaults = {"LANG": "C.UTF-8", **host_variables(os.environ), "PYTHONHASHSEED": str(spec.seed)}
+        return {**defaults, **spec.env, **worker_variables(code.argv), **socket.environment, **gateway.environment}
 
     async def _started(self, host: ProcessHost, stack: AsyncExitStack) -> Workers:
         workers = await self._start(host)

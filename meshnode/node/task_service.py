@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -20,9 +22,13 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
+from meshnode.jobs.replay.worker_gateway import WorkerGateways
+from meshnode.jobs.workspace import worker_variables
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.models.service import Models
+from meshnode.models.worker_socket import SOCKET_VARIABLE
 from meshnode.node.code_pools import Workers
+from meshnode.node.job_client import is_in_job
 from meshnode.node.run_workers import RunWorkers
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
@@ -108,7 +114,12 @@ class TaskService:
         programs when a reload changes them. models: for the workers of jobs.
         """
         self._load, self._environment, self._offer = load, environment, offer
-        self._run_workers.environment, self._run_workers.models = environment, models
+        self._run_workers.environment = environment
+        if is_in_job():
+            self._environment = {**environment, **worker_variables(sys.argv)}
+        if models is not None:
+            self._run_workers.gateways = WorkerGateways(self._mesh, models, self._extend_timeouts)
+            models.job_backend = self._run_workers.gateways.backend_for
         if self._offers and not self._is_awaited():
             await self._started()
 
@@ -258,9 +269,23 @@ class TaskService:
         programs = self._app.offered if self._app is not None and is_live else self._offered
         if self._app is None or message.program not in programs:
             raise self._unknown(message.program, programs)
-        pool = self._pool or await self._started()
-        if not self._runs_own and is_live and self._needs_fallback_pool(message, pool):
-            pool = await self._fallback_pool()
+        is_job = message.code is not None and message.code.is_job
+        if is_job and self._run_workers.gateways is not None:
+            with suppress(MeshError):  # only to learn of held requests
+                await self._run_workers.gateways.join(message.run_id)
+        try:
+            pool = self._pool or await self._started()
+            if not self._runs_own and is_live and self._needs_fallback_pool(message, pool):
+                pool = await self._fallback_pool()
+            return await self._run_own_app(pool, message, caller)
+        except (AppError, UnknownMethod):
+            if not is_job:
+                raise
+        # Only threads see what the main block of the job's script has set up.
+        os.environ[SOCKET_VARIABLE] = self._environment[SOCKET_VARIABLE]  # for `session.models`
+        return await self._run_own_app(await self._fallback_pool(), message, caller)
+
+    async def _run_own_app(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
                 await pushing.prepare(message.after, is_required=self.needs_variables)
@@ -284,6 +309,7 @@ class TaskService:
             user=message.user,
             accounted=message.accounted,
             options=message.options,
+            snapshots=b"" if message.code is None else message.code.snapshots,
             trace=None if span is None else {"trace": span.trace, "span": span.id},
         )
         running = asyncio.ensure_future(pool.run(task))
@@ -299,7 +325,13 @@ class TaskService:
             span.record_child(f"run {message.program}", result.seconds, worker=str(result.worker))
         if result.account is not None:
             self._price(result.account.uses)
-        return replace(result, version=pool.version_of(result.worker))
+        is_paid = result.is_paid or (message.code is not None and message.code.is_job)  # only its gateway knows
+        return replace(result, version=pool.version_of(result.worker), is_paid=is_paid)
+
+    def _extend_timeouts(self, run_id: str, seconds: float) -> None:
+        fallback = [self._own.result()] if self._own is not None and self._own.done() else []
+        for pool in (*self._pools(), *fallback):
+            pool.extend_timeouts(run_id, seconds)
 
     def _has_delayed_tasks(self, message: HasDelayedTasks, caller: Caller) -> bool:
         is_waiting = self._run_workers.pools.is_starting or any(pool.busy > pool.slots for pool in self._pools())
@@ -397,6 +429,8 @@ class TaskService:
         """Stop the workers."""
         await self._receiver.close()
         await self._run_workers.pools.close()
+        if self._run_workers.gateways is not None:
+            await self._run_workers.gateways.close()
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
                 pushing.stop()

@@ -231,6 +231,12 @@ class WorkerPool:
             reply = await self._outcome(job)
         return replace(reply, in_line=in_line, is_paid=task_costs.settle(task.mark, reply.account))
 
+    def extend_timeouts(self, run_id: str, seconds: float) -> None:
+        """Stop the clocks of a run's tasks for a wait that has just passed."""
+        for job in self._jobs.values():
+            if job.requests is not None and isinstance(job.message, Run) and job.message.task.id == run_id:
+                job.requests.add_wait(seconds)
+
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
         """Call one of the app's tools in a worker. It takes no slot, so programs waiting for tools cannot deadlock.
 

@@ -29,6 +29,7 @@ from meshnode.core.runtime.garbage_collection import infrequent_collections
 from meshnode.core.text.redaction import hide_in_text, register_secret
 from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import AppError
+from meshnode.programs import script_state
 from meshnode.programs.adapters import run_worker_start_hooks
 from meshnode.programs.app import load_app
 from meshnode.programs.import_guard import is_unguarded
@@ -84,8 +85,10 @@ def main(arguments: list[str]) -> NoReturn:
     since = time.time()
     try:
         run_worker_start_hooks()  # first: the app may make a `dspy.LM` as it is loaded
+        script_state.adopt_arguments()
         with infrequent_collections():
             app = load_app(begin.location)
+            script_state.record_import(app)
     except BaseException as error:
         text = str(error) if isinstance(error, AppError) else f"app {begin.location!r}: {one_line(error)}"
         if "__main__" not in text and is_unguarded(begin.location):

@@ -44,11 +44,15 @@ _STDERR = 2
 
 @dataclass(frozen=True)
 class Interpreter:
-    """path: its sys.path; None for that of this process, and empty for its own. inherits: this process's variables."""
+    """path: its sys.path; None for that of this process, and empty for its own. inherits: this process's variables.
+
+    output: the descriptor for its stdout and stderr.
+    """
 
     python: str = sys.executable
     path: list[str] | None = None
     inherits: bool = True
+    output: int = _STDERR
 
 
 class ProcessHost:
@@ -276,8 +280,8 @@ def _start(
     return subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
-        stdout=_STDERR,
-        stderr=_STDERR,
+        stdout=interpreter.output,
+        stderr=interpreter.output,
         env=environment,
         cwd=folder,
         start_new_session=True,

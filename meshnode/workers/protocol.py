@@ -33,7 +33,7 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     1. id: the caller's id, for logs. variables: packed session variables, which override pushed ones. depth: tool call
     nesting.
     trace: log context. accounted: report usage and steps. mark: tags the run's model requests
-    (`meshnode.programs.tasks.abandoned`). user: who pays for them.
+    (`meshnode.programs.tasks.abandoned`). user: who pays for them. snapshots: see `RunCode`.
     """
 
     program: str
@@ -53,6 +53,7 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     mark: str = ""
     user: str = ""
     options: TaskOptions | None = None
+    snapshots: bytes = b""
 
 
 # To a worker.

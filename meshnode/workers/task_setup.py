@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 from meshnode.account import AccountRecorder, recorded_steps
 from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput
+from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
 from meshnode.programs.tasks.inputs import case_tolerant
@@ -59,6 +60,10 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
             [task.metric, *(task.options.metrics if task.options else ())], metrics.of_app(app)
         )
     options = task.options
+    if task.snapshots:
+        wanted, used = unpack(task.snapshots), (task.metric, *(options.metrics if options else ()))
+        for subject in (script_state.SETTINGS, f"program {task.program}", *(f"metric {name}" for name in used)):
+            script_state.require_same(app, subject, wanted.get(subject))
     if options is not None and options.is_probe and options.prediction is None and not app.is_repeatable(task.program):
         raise InvalidInput(f"program {task.program!r} is not repeatable", reason=Reason.NOT_REPEATABLE)
     inputs = unpack(task.inputs)

@@ -23,7 +23,7 @@ _on = host_option("The node, by name or id [the local node, or the seed].")
 @json_option
 def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
     """List the nodes of the mesh, as one node sees them."""
-    found = get(node, "/members?releases" if releases else "/members")
+    found = get(node, "/members?releases" if releases else "/members?jobs")
     if as_json:
         print_json(found)
         return
@@ -35,7 +35,7 @@ def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
         print_table(("name", "state", "release", "#format", "app"), rows)
         return
     names = {one["node_id"]: one["name"] for one in all_members}
-    columns = ("name", "state", "address", "#round trip", "#busy", "role", "tags", "node id")
+    columns = ("name", "state", "address", "#round trip", "#busy", "#jobs", "role", "tags", "node id")
     print_table(
         columns,
         (
@@ -45,6 +45,7 @@ def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
                 f"via {names.get(one['relay'], 'no relay')}" if one.get("outbound_only") else one["address"],
                 _milliseconds(one.get("round_trip_s")),
                 load(one),
+                job_load(one),
                 one["role"],
                 _tags(one["tags"]),
                 one["node_id"][:12],
@@ -184,6 +185,11 @@ def load(member: dict[str, Any]) -> str:
     if not member.get("slots") or member["state"] in ("left", "dead"):
         return "-"
     return f"{min(member.get('busy', 0), member['slots'])}/{member['slots']}"
+
+
+def job_load(report: dict[str, Any]) -> str:
+    """Format a host's taken and total job slots, as "1/4"."""
+    return f"{report['jobs']}/{report['job_slots']}" if report.get("job_slots") else "-"
 
 
 def _tags(tags: dict[str, str]) -> str:

@@ -17,7 +17,7 @@ from meshnode.cli.common.output import CELL, UNTRUNCATED_COLUMNS, brief
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_text_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.monitoring.status import is_past_client, load
+from meshnode.cli.monitoring.status import is_past_client, job_load, load
 from meshnode.core import sse
 from meshnode.core.text.terminal_escaping import visible
 
@@ -162,6 +162,7 @@ class TopView:
                     Text(one["state"], style=STYLES.get(one["state"], "")),
                     role,
                     load({**one, "busy": (status or one)["busy"]}),
+                    job_load(status or {}),
                     f"{status['memory_bytes'] / 1e6:.0f} MB" if status else "-",
                     f"{cpu * 100:.1f} %" if cpu is not None and status else "-",
                     str(status["applied_index"]) if status else "-",
@@ -172,7 +173,7 @@ class TopView:
                     ),
                 )
             )
-        columns = ("name", "state", "role", "#tasks", "#memory", "#cpu", "#applied", "address")
+        columns = ("name", "state", "role", "#tasks", "#jobs", "#memory", "#cpu", "#applied", "address")
         return _table((*columns, *differing), rows)
 
     def _count_values(self, name: str) -> Counter[str]:

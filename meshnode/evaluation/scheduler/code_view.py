@@ -5,7 +5,7 @@ Schedulers work on the view as on any mesh, so they know nothing of projects or 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -27,13 +27,18 @@ def code_of(mesh: Mesh) -> RunCode | None:
 
 def view_without(mesh: Mesh, node_ids: Collection[str]) -> Mesh:
     """Return a view in which these members offer no program."""
-    return cast("Mesh", _View(mesh, node_ids))
+    return cast("Mesh", _View(mesh, lambda member: member.node_id in node_ids))
+
+
+def view_with_tags(mesh: Mesh, tags: Mapping[str, str]) -> Mesh:
+    """Return a view in which only the members with these tags offer programs."""
+    return cast("Mesh", _View(mesh, lambda member: not tags.items() <= member.tags.items())) if tags else mesh
 
 
 class _View:
-    def __init__(self, mesh: Mesh, excluded: Collection[str] = ()) -> None:
+    def __init__(self, mesh: Mesh, is_excluded: Callable[[Member], bool] = lambda _: False) -> None:
         self._mesh = mesh
-        self._excluded = excluded
+        self._is_excluded = is_excluded
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._mesh, name)
@@ -50,7 +55,7 @@ class _View:
         return (MemberChange(self._seen(change.member), change.before) async for change in changes)
 
     def _seen(self, member: Member) -> Member:
-        return replace(member, programs=frozenset()) if member.node_id in self._excluded else member
+        return replace(member, programs=frozenset()) if self._is_excluded(member) else member
 
 
 class _CodeView(_View):
@@ -71,6 +76,6 @@ class _CodeView(_View):
         if not self._code.is_shipped:
             is_pinned = member.node_id in self._code.hosts
             return replace(member, programs=member.programs | self._programs) if is_pinned else member
-        if member.accepts_apps:
+        if member.accepts_apps and (member.protocol_level or not self._code.is_job):  # or it would bypass the gateway
             return replace(member, programs=self._programs, app="")
         return replace(member, programs=frozenset(), slots=0, app="")

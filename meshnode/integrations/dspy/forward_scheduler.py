@@ -109,6 +109,11 @@ class ForwardScheduler:
         finally:
             del self._forwards[number]
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether any call is in flight."""
+        return bool(self._forwards)
+
     def statistics(self) -> dict[str, int]:
         """Return the counts of requests, retries and hedges."""
         return {"sends": self._plan.sends, "retries": self._plan.retries, "hedges": self._plan.hedges}

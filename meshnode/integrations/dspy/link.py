@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
@@ -28,6 +29,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import SESSION_SETTING, current_session
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
+from meshnode.evaluation.scheduler.code_view import code_of
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.integrations.dspy import callback_events, failures, lm_serialization, program_attributes, state
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, encode
@@ -52,10 +54,13 @@ from meshnode.mesh import Mesh
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.local_timeout import await_in_time, run_in_time
+from meshnode.programs.script_state import Snapshot, snapshot
 from meshnode.recovery import Reason
 
 log = structlog.get_logger("meshnode.dspy")
 T = TypeVar("T")
+
+SNAPSHOT_SHARE = 0.05  # of the time, while calls are in flight
 
 
 class Link:
@@ -83,6 +88,8 @@ class Link:
         self._warnings: set[str] = set()
         self._warned_keys: set[str] = set()
         self._was_alone = True
+        self._at_build: dict[str, list[Snapshot]] = {}
+        self._latest: dict[str, tuple[Snapshot, float]] = {}  # with the time until which it may be reused
         self.journal: ForwardJournal | None = None
         self.counts: Counter[str] = Counter()
 
@@ -100,6 +107,7 @@ class Link:
         allow_app_types(self._app)
         built = Built(made, package=builder.__module__)
         self._built[name] = ProgramBaseline(digest(made), plain_attributes(made), built)
+        self._at_build[name] = self._snapshots(name)
         return built.fresh()  # a copy, so that changes can be detected against the original
 
     def fits(self, name: str, module: Any) -> bool:
@@ -152,6 +160,8 @@ class Link:
             check_privileged(module, kwargs)
             classes = classes_of(module)
             more = self._changes(name, module, classes)
+            if now := self._snapshots(name):
+                more["snapshots"] = now if now == self._at_build[name] else now + self._at_build[name]
             if handlers := callback_events.inner_handlers(callback_events.global_callbacks()):
                 more["events"] = True
                 observer = next(iter(handlers.values())).partition(".")[0]
@@ -179,6 +189,17 @@ class Link:
         except MeshError as error:
             self._warn_once(f"{name} runs locally: {error}")
         return None
+
+    def _snapshots(self, name: str) -> list[Snapshot]:
+        """Return a job's snapshot of a program. Only a call that overlaps with others may get an earlier one."""
+        if self._app is None or code_of(self.mesh) is None:
+            return []
+        with self._lock:
+            forwards, began_at = self._forwards.get(name), time.monotonic()
+            if forwards is None or not forwards.is_busy or began_at > self._latest[name][1]:
+                taken = snapshot(self._app, f"program {name}")
+                self._latest[name] = taken, began_at + (time.monotonic() - began_at) / SNAPSHOT_SHARE
+            return [self._latest[name][0]]
 
     def _changes(self, name: str, module: Any, classes: Classes) -> dict[str, Any]:
         """Serialize the caller's changes to DSPy's settings and the program. Raises Changed if they cannot be sent."""

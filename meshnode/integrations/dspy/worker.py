@@ -12,6 +12,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
 import dspy
@@ -19,7 +20,7 @@ import dspy
 from meshnode import account
 from meshnode.core.text.suggestions import other_case
 from meshnode.core.user_types import allow_types_from
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.table_export import plain
 from meshnode.integrations.dspy import demos, internals, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
@@ -45,6 +46,7 @@ from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.nearest_demos import NearestIndex
+from meshnode.programs.script_state import Snapshot, require_same
 from meshnode.programs.tasks.observation import current_observer, fact
 from meshnode.programs.tasks.ownership import current_owner
 
@@ -53,7 +55,8 @@ REPLY = "mesh.dspy.reply"
 #: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
 PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
 _CALL = {"args", "kwargs", "lm", "adapter", "async", "settings"}
-_OPTIONAL_KEYS = {"held", "own", "events"}  # caller-owned attributes; user-defined DSPy settings; record callbacks
+#: Caller-owned attributes; user-defined DSPy settings; record callbacks; the state of a job's script.
+_OPTIONAL_KEYS = {"held", "own", "events", "snapshots"}
 
 
 register_copied_classes(demos.BootstrappedProgram)
@@ -70,6 +73,7 @@ class ServedProgram:
         *,
         package: str = "",
         keeps: str = "nothing",
+        check: Callable[[Snapshot], None] = lambda _: None,
     ) -> None:
         for predictor in named_predictors(module).values():
             if predictor.lm is not None:
@@ -82,6 +86,7 @@ class ServedProgram:
         self._models = models
         self._metrics = metrics
         self._keeps = keeps
+        self._check = check
         self._nearest: NearestIndex | None = None
         self._take(Built(module, package=package))
 
@@ -206,7 +211,11 @@ class ServedProgram:
             raise InvalidInput("a call's args must be a list, and its kwargs an object")
         check_privileged(self._module, kwargs)
         try:
+            for wanted in call.get("snapshots", ()):
+                self._check(wanted)
             lm = self._default_model() if call["lm"] is None else make(call["lm"], self._known_models())
+        except UnknownMethod as error:
+            return {REPLY: {"refused": str(error)}}
         except NotSerializable as error:
             return {REPLY: {"refused": f"{error} is not available on a node"}}
         settings = {"lm": _recorded(lm), "adapter": make_adapter(call["adapter"]), **_settings(call["settings"])}
@@ -310,7 +319,8 @@ def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]]
     models = models_of(app)
     share_in_worker()  # last: the builders may have configured a cache
     allow_app_types(app)
-    return ServedProgram(module, models, app.metrics, package=_builder_module(app, name), keeps=keeps_of(app, name))
+    package, check = _builder_module(app, name), partial(require_same, app, f"program {name}")
+    return ServedProgram(module, models, app.metrics, package=package, keeps=keeps_of(app, name), check=check)
 
 
 def keeps_of(app: App, name: str) -> str:

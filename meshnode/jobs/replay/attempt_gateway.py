@@ -31,8 +31,6 @@ from meshnode.jobs.replay.server_checks import budget_refusal
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.limits.background_responses import SettleBackground
-from meshnode.models.refused_runs import budget_error_on_hosts
-from meshnode.models.remote_requests import take_remote_counts
 from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
 from meshnode.models.service import Models
 
@@ -65,12 +63,13 @@ class AttemptGateway:
     """Records and replays the model responses of one attempt.
 
     environment: the base URLs and API keys that direct model clients here. They replace secrets of the same name.
+    mark: if set, its requests report their waits like those of the task with this mark.
     """
 
     def __init__(self, models: Models, mesh: Mesh, attempt: Attempt, journal: Journal) -> None:
         self._mesh = mesh
         self._models = models
-        self._opened_at = time.monotonic()
+        self.mark, self.notes = "", journal.notes
         self._journal = journal
         self._writer = attempt.writer
         self._may_skip = bool(attempt.checkpoint_at)
@@ -81,6 +80,7 @@ class AttemptGateway:
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
         self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
+        self.interrupt = self._interruption.report
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
         economy = Economy(attempt.flex_for_s, attempt.receipt, self._upstreams_of, self._interruption.is_stopping)
         self._sender = Sender(models, variables, self._interruption, self._may_spend, economy)
@@ -108,18 +108,10 @@ class AttemptGateway:
         """Wait until the script must be stopped. BudgetUsedUp pauses the job; StorageError or Unreachable queues it."""
         return await self._interruption.wait()
 
-    async def remote_budget_error(self, *, asks_all: bool = True) -> MeshError | None:
-        """Return a budget error that the script's remote programs got in this attempt."""
-        return await budget_error_on_hosts(
-            self._mesh, self._origin.run, time.monotonic() - self._opened_at, asks_all=asks_all
-        )
-
-    async def count_remote_requests(self) -> None:
-        """Add the requests that the script's remote programs have made so far to `counts`."""
-        for remote in await take_remote_counts(self._mesh, self._origin.run):
-            self.counts.succeeded += remote.succeeded
-            self.counts.failed += remote.failed
-            self.counts.first_error = self.counts.first_error or self.hide(remote.first_error)
+    @property
+    def has_requests(self) -> bool:
+        """Whether any request is in flight."""
+        return bool(self._flights)
 
     def stop_spending(self) -> None:
         """Hold all new requests, while the script saves its work."""
@@ -153,7 +145,9 @@ class AttemptGateway:
 
     async def _respond(self, call: Call, client: Client) -> Answer:
         """Return the recorded response to a request, or else a new one."""
-        call = self._terms.apply(with_changes(call, origin=replace(call.origin, run=self._origin.run)))
+        run, inner_run = self._origin.run, call.origin.inner_run
+        origin = replace(call.origin, run=run, inner_run="" if inner_run == run else inner_run, mark=self.mark)
+        call = self._terms.apply(with_changes(call, origin=origin))
         key = RequestKey(call, client.headers.get(CALLER_HEADER, b""), client.server, self._journal.notes.mask)
         try:
             recorded = await self._matcher.find(key)

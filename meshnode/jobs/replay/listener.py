@@ -21,7 +21,7 @@ from meshnode.jobs.replay import ollama_routes
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.replay.redirects import Redirects, Target
-from meshnode.jobs.replay.server_checks import ServerChecks
+from meshnode.jobs.replay.server_checks import ServerChecks, is_vacant
 from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
 from meshnode.jobs.startup._meshnode_redirect import (
     CHECK_HEADER,
@@ -95,9 +95,8 @@ class _JobApp(ModelGateway):
             return
         target, checks = Target.parse(headers.get(TARGET_HEADER.encode(), b"")), self._checks
         if question := headers.get(CHECK_HEADER.encode()):
-            holds = await (
-                checks.is_own(target.url) if question == b"own" else checks.may_send(target.url, target.model)
-            )
+            check = {b"own": checks.is_own, b"vacant": is_vacant}.get(question)
+            holds = await (checks.may_send(target.url, target.model) if check is None else check(target.url))
             await writer.send_json(200 if holds else 403, b"{}")
             return
         admission = self._limiter.admit()
@@ -155,7 +154,7 @@ class Listener:
         variables: JobVariables,
         offered: Collection[str],
         refuse: Callable[[str], Awaitable[bool]],
-        on_unroutable: Callable[[MeshError], None] = lambda _: None,
+        on_unroutable: Callable[[MeshError], None],
     ) -> None:
         self.on_unroutable = on_unroutable
         self._respond = respond

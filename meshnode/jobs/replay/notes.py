@@ -85,6 +85,10 @@ class Notes:
         start = max(self._offset, size - MAX_READ_BYTES)
         data = os.pread(self._file, size - start, start)
         self._offset = start + data.rfind(b"\n") + 1
+        self.add(data)
+
+    def add(self, data: bytes) -> None:
+        """Apply lines of notes."""
         for line in data.split(b"\n")[:-1]:
             with suppress(*UNDECODABLE):
                 match msgspec.json.decode(line):

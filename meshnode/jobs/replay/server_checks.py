@@ -19,7 +19,7 @@ from meshnode.core.config.vendors import VENDORS
 from meshnode.jobs.replay.redirects import VENDOR_HOSTS
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.jobs.startup._meshnode_apis import base_path
-from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE, is_this_host
+from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE, is_loopback, is_this_host
 from meshnode.models.limits.accounts import accounts_of
 from meshnode.models.limits.middleware import limit_error
 from meshnode.models.limits.price_list import find_listed
@@ -64,8 +64,7 @@ class ServerChecks:
 
     async def is_own(self, url: str) -> bool:
         """Return whether a process of the job listens at a URL."""
-        parts = urlsplit(url)
-        is_own = is_this_host(parts.hostname or "") and await asyncio.to_thread(self._listens, parts.port or 80)
+        is_own = await is_own_server(url, self._gateway)
         self.has_own_server |= is_own
         return is_own
 
@@ -89,16 +88,34 @@ class ServerChecks:
             f"to allow it outside the budget, submit again with --reuse and --direct {host}{path}"
         )
 
-    def _listens(self, port: int) -> bool:
-        of_job: set[int] = set()
-        for process in psutil.Process().children(recursive=True):  # parents first
-            with suppress(psutil.Error):
-                if process.ppid() in of_job or process.environ().get(GATEWAY_VARIABLE) == self._gateway:
-                    of_job |= {process.pid, process.ppid()} - {os.getpid()}  # the supervisor adopts its daemons
-                    sockets = process.net_connections("tcp")
-                    if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
-                        return True
-        return False
+
+async def is_own_server(url: str, gateway: str) -> bool:
+    """Return whether a process with this value of `GATEWAY_VARIABLE`, or a descendant, listens at a URL."""
+    parts = urlsplit(url)
+    return is_this_host(parts.hostname or "") and await asyncio.to_thread(_listens, parts.port or 80, gateway)
+
+
+async def is_vacant(url: str) -> bool:
+    """Return whether a URL is on loopback, and nothing listens there."""
+    parts = urlsplit(url)
+    try:
+        if is_loopback(parts.hostname or ""):
+            (await asyncio.open_connection(parts.hostname, parts.port or parts.scheme))[1].close()
+    except OSError:
+        return True
+    return False
+
+
+def _listens(port: int, gateway: str) -> bool:
+    of_job: set[int] = set()
+    for process in psutil.Process().children(recursive=True):  # parents first
+        with suppress(psutil.Error):
+            if process.ppid() in of_job or process.environ().get(GATEWAY_VARIABLE) == gateway:
+                of_job |= {process.pid, process.ppid()} - {os.getpid()}  # the supervisor adopts its daemons
+                sockets = process.net_connections("tcp")
+                if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
+                    return True
+    return False
 
 
 async def budget_refusal(models: Models, reason: str, call: Call) -> Answer:

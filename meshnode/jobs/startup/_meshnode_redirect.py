@@ -29,7 +29,7 @@ DIRECT_VARIABLE = "_MESHNODE_JOB_DIRECT"
 ECONOMY_VARIABLE = "_MESHNODE_JOB_ECONOMY"
 ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
-CHECK_HEADER = "x-meshnode-check"  # "own" or "send": a question about the target, answered by status 200 or 403
+CHECK_HEADER = "x-meshnode-check"  # "own", "vacant" or "send": a question about the target, answered by 200 or 403
 RUN_HEADER = "x-meshnode-run"
 TIMEOUT_HEADER = "x-meshnode-timeout"  # the seconds after which the client gives up
 STATELESS_HEADER = "x-meshnode-stateless"  # no later request will continue this response by its id
@@ -43,7 +43,7 @@ _VERSIONED = re.compile(r"/v\d")
 GATEWAY = os.environ.get(GATEWAY_VARIABLE, "")
 _GATEWAY_ORIGIN = GATEWAY.rpartition("/")[0] + "/"
 _DIRECT = os.environ.get(DIRECT_VARIABLE, "").split()
-#: The base URLs of meshnode's other gateways, which charge the job themselves: a worker's, and a client's own.
+#: The base URLs of meshnode's other gateways, which pass requests on to the job's: those of its clients.
 own_gateways = {os.environ.get("_MESHNODE_MODELS_BASE") or _GATEWAY_ORIGIN}
 _listening: set[tuple[str, int]] = set()
 _model_servers: set[str] = set()
@@ -125,6 +125,8 @@ def redirect(url: str, body: bytes, connection: Callable[[], dict[str, Any]], ti
         return None
     if not is_vacant and is_this_host(host) and _check("own", f"{parts.scheme}://{parts.netloc}"):
         return None
+    if is_model and is_loopback(host) and "_MESHNODE_JOB_WORKER" in os.environ:  # it means the job's host
+        is_vacant = _check("vacant", f"{parts.scheme}://{parts.netloc}")
     _model_servers.add(parts.netloc)
     target = {"url": url, "is_vacant": is_vacant, "client": connection()}
     headers = {**(labels(body) if is_model else {}), **run, TARGET_HEADER: json.dumps(target)}

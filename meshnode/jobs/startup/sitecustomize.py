@@ -31,4 +31,7 @@ if __name__ == "sitecustomize":
         importlib.import_module("_meshnode_hooks").when_imported(
             "dspy.evaluate.evaluate", lambda module: importlib.import_module("_meshnode_evaluations").install(module)
         )
+    elif "_MESHNODE_JOB_WORKER" in os.environ:  # its tasks differ between attempts, so seeds would not help
+        for _name in ("_meshnode_callers", "_meshnode_notes"):
+            importlib.import_module(_name).install()
     _run_shadowed()

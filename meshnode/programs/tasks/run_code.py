@@ -18,6 +18,8 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
 
     deployed: the digests of the pushed apps that were current. versions: their app versions. hosts: the nodes that
     accept pushes and offered the program.
+
+    For a job: epoch: that of its attempt. argv: the script's. snapshots: packed; see `meshnode.programs.script_state`.
     """
 
     app: str = ""
@@ -26,6 +28,9 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     deployed: tuple[str, ...] = ()
     versions: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
+    epoch: int = 0
+    argv: tuple[str, ...] = ()
+    snapshots: bytes = b""
 
     @property
     def is_shipped(self) -> bool:

@@ -94,9 +94,9 @@ function drawMembers(raft) {
   const text = (one) => [one.name, one.state, routeOf(one), roleOf(one, raft), one.release, one.app, ...Object.entries(one.tags).map(([k, v]) => `${k}=${v}`), ...one.programs].join(" ").toLowerCase();
   const rows = state.members.filter((one) => !wanted || text(one).includes(wanted)).slice(0, 300);
   sync($("member-rows"), rows, (one) => one.node_id,
-    () => make("tr", {}, make("td", { class: "name" }), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), make("td"), ...[0, 0, 0].map(() => make("td", { class: "n" })), make("td", { class: "soft optional nowrap" }), make("td", { class: "soft optional nowrap" }), make("td", { class: "optional nowrap" }), make("td", { class: "optional" })),
+    () => make("tr", {}, make("td", { class: "name" }), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), make("td"), ...[0, 0, 0, 0].map(() => make("td", { class: "n" })), make("td", { class: "soft optional nowrap" }), make("td", { class: "soft optional nowrap" }), make("td", { class: "optional nowrap" }), make("td", { class: "optional" })),
     (row, one) => {
-      const [name, is, role, tasks, memory, cpu, address, release, app, tags] = row.children;
+      const [name, is, role, tasks, jobs, memory, cpu, address, release, app, tags] = row.children;
       const status = nodeStatusOf(one), rates = status && state.rates.get(one.node_id);
       row.className = isPresent(one) ? "" : "gone";
       setTextAndTitle(name, one.name);
@@ -105,6 +105,7 @@ function drawMembers(raft) {
       setText(role, roleOf(one, raft));
       role.className = one.node_id === raft.leader ? "badge" : "";
       setText(tasks, loadOf(one).slots ? `${loadOf(one).busy}/${loadOf(one).slots}` : "–");
+      setText(jobs, status?.job_slots ? `${status.jobs}/${status.job_slots}` : "–");
       setText(memory, status ? bytes(status.memory_bytes) : "–");
       setText(cpu, rates ? `${(rates.cpu * 100).toFixed(1)} %` : "–");
       setText(address, routeOf(one));

@@ -12,6 +12,7 @@ from starlette.routing import Route
 from meshnode.cluster.relay.routes import describe_route
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
+from meshnode.jobs.host import job_loads
 from meshnode.mesh import Member
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
@@ -34,12 +35,16 @@ class QueryBody(EventBody):
 
 
 async def list_members(request: Request) -> Response:
-    """List members as `meshnode members --json` does. `?releases` adds their versions."""
+    """List members as `meshnode members --json` does. `?releases` adds their versions, and `?jobs` their job slots."""
     node = node_of(request)
     round_trips = node.round_trips()
     extra_fields = describe_release if "releases" in request.query_params else lambda _: {}
+    loads = msgspec.to_builtins(await job_loads(node.mesh, node.members())) if "jobs" in request.query_params else {}
     return json_response(
-        [describe_member(member, round_trips.get(member.node_id)) | extra_fields(member) for member in node.members()],
+        [
+            describe_member(one, round_trips.get(one.node_id)) | extra_fields(one) | loads.get(one.node_id, {})
+            for one in node.members()
+        ]
     )
 
 

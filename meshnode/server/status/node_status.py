@@ -79,6 +79,8 @@ class NodeStatusReport(msgspec.Struct, frozen=True, kw_only=True):
     asked_by: dict[str, int] = {}
     roles: list[dict[str, Any]] = []
     unbuilt: dict[str, str] = {}
+    jobs: int = 0
+    job_slots: int = 0
 
 
 STATUS: Topic[NodeStatusReport] = Topic("mesh.status", NodeStatusReport, 1.0, is_sampled=True, channel="telemetry")
@@ -108,7 +110,7 @@ def status_reporter(node: ServedNode) -> Callable[[], NodeStatusReport]:
 def _build_report(node: ServedNode) -> NodeStatusReport:
     status = node.status()
     channels: dict[str, Any] = status.get("channels") or {}
-    health = node.health()
+    health, load = node.health(), node.jobs.host.load()
     workers = health.get("workers") or {}  # fresher than the gossiped load
     return NodeStatusReport(
         name=str(node.ready["name"]),
@@ -129,6 +131,8 @@ def _build_report(node: ServedNode) -> NodeStatusReport:
         asked_by=node.models.asked_by(),
         roles=node.ecosystems.describe(),
         unbuilt=workers.get("unbuilt", {}),
+        jobs=load.jobs,
+        job_slots=load.job_slots,
     )
 
 

@@ -1,0 +1,142 @@
+"""Serves a running attempt's gateway, log and decisions to other processes of the mesh. See `worker_gateway`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing
+from typing import Any, ClassVar
+
+import msgspec
+
+from meshnode.errors import Unreachable
+from meshnode.jobs.attempt import Attempt
+from meshnode.jobs.log import JobLog
+from meshnode.jobs.parts import DECISIONS
+from meshnode.jobs.reader import JobReader
+from meshnode.jobs.replay.attempt_gateway import AttemptGateway
+from meshnode.jobs.startup._meshnode_redirect import ECONOMY_VARIABLE, GATEWAY_VARIABLE
+from meshnode.mesh import Mesh, Request
+from meshnode.programs.tasks.model_requests import MAX_WAIT_S, REPORT_EVERY_S, TaskRequests, task_requests
+from meshnode.storage.copies import Delta, Part
+
+READ_BYTES = 256 << 10
+
+
+class JoinAttempt(Request[dict[str, str] | float], array_like=True, frozen=True):
+    """Streams the variables of an attempt's gateway, and then the seconds for which it holds requests, to its end."""
+
+    command: ClassVar[str] = "mesh.jobs.join"
+    reply: ClassVar[Any] = dict[str, str] | float
+
+    run_id: str
+
+
+class TunnelRequest(Request[bytes], array_like=True, frozen=True):
+    """One HTTP request, whose response is streamed. notes: the new lines of the workers' `notes`."""
+
+    command: ClassVar[str] = "mesh.jobs.tunnel"
+    reply: ClassVar[Any] = bytes
+
+    run_id: str
+    raw: bytes
+    notes: bytes
+
+
+class AppendOutput(Request[None], array_like=True, frozen=True):
+    """Adds whole lines to a job's log."""
+
+    command: ClassVar[str] = "mesh.jobs.output"
+    reply: ClassVar[Any] = None
+
+    run_id: str
+    text: str
+
+
+class ExchangeDecision(Request[bytes | None], array_like=True, frozen=True):
+    """Requests the decision of a demo selection that is stored under a key. If there is none, `value` is stored."""
+
+    command: ClassVar[str] = "mesh.jobs.decision"
+    reply: ClassVar[Any] = bytes | None
+
+    run_id: str
+    key: bytes
+    value: bytes | None = None
+
+
+class SharedAttempt:
+    """An attempt while its command runs."""
+
+    def __init__(self, attempt: Attempt, gateway: AttemptGateway, log: JobLog) -> None:
+        self._attempt, self._gateway, self.log = attempt, gateway, log
+        self._mark = f"job {attempt.run_id} {attempt.number}"
+        self._queued = 0  # the reports of requests that wait for a limit, on any node
+        self._waits = task_requests.local[self._mark] = TaskRequests(self._note_wait)
+        self._deciding = asyncio.Lock()
+        self._responses_before: dict[bytes, int] = {}  # by the key of a decision
+        self.is_open = True
+
+    def close(self) -> None:
+        """End all streams."""
+        self.is_open = False
+        del task_requests.local[self._mark]
+
+    async def join(self) -> AsyncIterator[dict[str, str] | float]:
+        """See `JoinAttempt`."""
+        gateway, clock, held_s = self._gateway, asyncio.get_running_loop().time, 0.0
+        variables, gateway.mark = gateway.environment, self._mark
+        yield {GATEWAY_VARIABLE: variables[GATEWAY_VARIABLE]} if self._attempt.secrets else variables
+        while self.is_open:
+            since, queued = clock(), self._queued
+            await asyncio.sleep(2 * REPORT_EVERY_S)
+            outage = gateway.waiting
+            if (held_s := held_s + clock() - since if outage else 0.0) > MAX_WAIT_S / 2:
+                gateway.interrupt(Unreachable(str(outage)))  # a restart is free, and its tasks would time out
+            if outage or self._queued > queued or (ECONOMY_VARIABLE in variables and gateway.has_requests):
+                yield clock() - since
+
+    async def tunnel(self, request: TunnelRequest) -> AsyncIterator[bytes]:
+        """See `TunnelRequest`."""
+        self._gateway.notes.add(request.notes)
+        host, _, port = self._gateway.server.address.rpartition(":")
+        reader, writer = await asyncio.open_connection(host, port)
+        with closing(writer):
+            writer.write(request.raw)
+            while chunk := await reader.read(READ_BYTES):
+                yield chunk
+
+    async def exchange(self, request: ExchangeDecision) -> bytes | None:
+        """See `ExchangeDecision`. The responses behind a stored decision count as replayed."""
+        report, job = self._gateway.report, JobReader.in_store(self._attempt.store, request.run_id)
+        is_first, so_far = request.key not in self._responses_before, report.replayed + report.requested
+        used = so_far - self._responses_before.setdefault(request.key, so_far)
+        async with self._deciding:
+            stored = await decision_parts(job)
+            for key, responses, value in (msgspec.msgpack.decode(part.data) for part in stored):
+                if key == request.key:
+                    report.replayed += min(responses, report.recorded - report.replayed) if is_first else 0
+                    return bytes(value)
+            if request.value is not None:
+                part = Part(DECISIONS + len(stored), msgspec.msgpack.encode((request.key, used, request.value)))
+                await self._attempt.writer.write(Delta(parts=[part]))
+        return None
+
+    def _note_wait(self, _seconds: float) -> None:
+        self._queued += 1
+        self._waits.waited_s = 0.0  # the limit on the total is for single tasks
+
+
+async def decision_parts(job: JobReader) -> list[Part]:
+    """Return the parts that hold the decisions of a job's demo selections."""
+    parts: list[Part] = []
+    while (data := await job.part(number := DECISIONS + len(parts))) is not None:
+        parts.append(Part(number, data))
+    return parts
+
+
+def serve_attempts(mesh: Mesh, find: Callable[[str], SharedAttempt]) -> None:
+    """Answer the requests for this host's attempts. find: raises Unreachable if a job does not run here."""
+    mesh.serve(JoinAttempt, lambda request, _: find(request.run_id).join())
+    mesh.serve(TunnelRequest, lambda request, _: find(request.run_id).tunnel(request))
+    mesh.serve(AppendOutput, lambda request, _: find(request.run_id).log.add_lines(request.text))
+    mesh.serve(ExchangeDecision, lambda request, _: find(request.run_id).exchange(request))
