@@ -1,6 +1,6 @@
 """Jobs: detached runs that execute a user's own script or command.
 
-    api           submission and handles            request      the command, its folder and options
+    api           submission, and `handle`          request      the command, its folder and options
     host          queues and moves claimed jobs     execution    one attempt, from checkout to results
     process       the node's side of a command      supervisor   the process that limits and ends it
     parts         the stored form of a job          reader       reads it from any copy
@@ -14,6 +14,7 @@
     startup       code that runs inside the job     evaluations  the DSPy scores that it reports
     replay        the gateway that records          notebooks    runs a notebook, with `run_notebook`
     economy       claims the vendors' discounts     receipt      what that has saved
+    sweeps        groups of jobs over a grid
 
 Ownership, fencing and copies are those of `meshnode.detached`. A job's rows are its recorded model responses.
 """

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+import tempfile
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,7 +16,7 @@ from typing import Unpack
 import msgspec
 import structlog
 
-from consensus.machines.runs import ACTIVE, Action, Copy, RunRecord, RunSpec
+from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, sweep_of
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit, current_actor
@@ -25,86 +26,37 @@ from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
-from meshnode.detached.placement import can_run_code
+from meshnode.detached.placement import Placement, can_run_code
 from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
-from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
+from meshnode.detached.status import POLL_S
+from meshnode.errors import Closed, InvalidInput, MeshError, NoLeader, StorageError, Unreachable
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.jobs import parts
 from meshnode.jobs.execution import Execution, Site
-from meshnode.jobs.files import save_files
+from meshnode.jobs.handle import JobHandle as JobHandle
+from meshnode.jobs.handle import download as download
+from meshnode.jobs.handle import follow_log as follow_log
 from meshnode.jobs.host import JobHost, no_host
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
 from meshnode.jobs.parts import KIND, JobState, json_part
-from meshnode.jobs.reader import JobReader, JobResult
+from meshnode.jobs.reader import JobReader
 from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
-from meshnode.jobs.terms import Prices, checked_prices, prices_part, write_prices
+from meshnode.jobs.sweeps import grid
+from meshnode.jobs.sweeps.handle import SweepHandle, remove_ended_budgets
+from meshnode.jobs.terms import prices_part
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import within_budget
+from meshnode.models.limits.run_budget import commit_budget, within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import NAME, Run, new_run, resolve_run
 
 log = structlog.get_logger("meshnode.jobs")
 
-FOLLOW_S = 0.1
 RESTART_S = 5.0
-
-
-class JobHandle(RunHandle):
-    """A handle to one job. Dropping it does not affect the job."""
-
-    @property
-    def stored(self) -> JobReader:
-        """The job's specification, state, log and files."""
-        return JobReader(self.id, self._read)
-
-    async def wait(self, timeout_s: float | None = None, *, keep_results: bool = True) -> JobResult:  # type: ignore[override] # each kind of run has its own result
-        """Wait for the job to end, and return its exit code and files, also if its command has failed.
-
-        Raises MeshTimeout, BudgetUsedUp, or MeshError if the job is paused or cancelled, or its command never ended.
-        """
-        del keep_results
-        record = await self._wait_until_inactive(timeout_s)
-        if record.status in ("done", "failed") and (result := await self.stored.result()).exit_code is not None:
-            return result
-        raise await self._not_done_error(record)
-
-    async def logs(self, *, follow: bool = False) -> AsyncIterator[str]:
-        """Yield the job's output in pieces. follow: continue until the job is no longer queued or running."""
-        async for text in follow_log(self.stored, self.may_write if follow else None):
-            yield text
-
-    async def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
-        """Write the job's new and changed files into a folder, and return their paths. Older files are renamed."""
-        await self._wait_until_stopped()
-        return await download(self.stored, Path(folder))
-
-    async def may_write(self) -> bool:
-        """Return whether more output or files may come: the job is active, or has not finished stopping."""
-        return self.status in ACTIVE or await self._is_stopping()
-
-    async def _add_prices(self, prices: Prices) -> None:
-        await self._mesh.state.barrier("linearizable")
-        if self.status not in ("paused", "failed"):
-            raise InvalidInput(f"job {self.id} is {self.status}; only a paused or failed job takes new prices")
-        await write_prices(self._mesh, self._record(), await self.stored.prices() | checked_prices(prices))
-
-    async def _not_done_error(self, record: RunRecord) -> MeshError:
-        if record.status == "paused" and record.reason and (await self.stored.state()).progress.needs_user:
-            return MeshError(
-                f"run {self.id} is paused: {record.reason}; continue with `meshnode runs resume {self.id}`"
-            )
-        return await super()._not_done_error(record)
-
-    async def _control(self, action: Action, budget: float | None = None) -> None:
-        is_restart = budget is not None and self.status == "running" and (await self.stored.state()).is_running
-        if is_restart and (await self.stored.spec()).restart == "never":
-            raise InvalidInput(f"a new budget restarts job {self.id}, which has --restart never; pause it first")
-        await super()._control(action, budget)
 
 
 class Jobs:
@@ -131,25 +83,122 @@ class Jobs:
         folder: the one to ship; by default the current one. Raises InvalidInput, TooLarge, Unreachable, StorageError
         or NoLeader.
         """
-        words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
-        root = None if folder is None else Path(folder)
-        packed = await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
+        packed = await self._package(command, folder, options)
         return await self.submit_stream(packed.request, _content(packed))
 
     async def submit_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> JobHandle:
         """Submit a job whose files arrive as a stream: their contents, concatenated in the order of the project."""
         request.check()
-        webhook = None if request.notify is None else webhook_part(request.notify)
+        if request.each:
+            raise InvalidInput("`each` makes a sweep; use jobs.sweep, or POST /sweeps")
+        return await self._submit(request, content)
+
+    async def sweep(
+        self,
+        command: str | Sequence[str],
+        *,
+        each: grid.Each,
+        folder: str | os.PathLike[str] | None = None,
+        **options: Unpack[JobOptions],
+    ) -> SweepHandle:
+        """Submit one job for each combination of values, such as `each={"seed": range(4)}`. Raises as `submit` does.
+
+        A value replaces `{NAME}` in the arguments, `env` and `stdin`. `name`, `budget_usd` and `reuse` are the sweep's.
+        """
+        packed = await self._package(command, folder, {**options, "each": grid.as_strings(each)})
+        return await self.sweep_stream(packed.request, _content(packed))
+
+    async def sweep_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> SweepHandle:
+        """Submit a sweep whose files arrive as for `submit_stream`. A failure cancels the members so far."""
+        request.check()
+        members, sweep = request.members(), SweepHandle(self._mesh, self._detached, f"sweep-{secrets.token_hex(5)}")
+        await self._check_sweep(sweep, request, len(members))
+        reused = {} if request.reuse is None else await self._counterparts(request.reuse, members)
+        if request.budget_usd is not None:
+            await commit_budget(self._mesh, sweep.id, request.budget_usd, 0.0)
+        try:
+            with tempfile.TemporaryFile() as spool:
+                async for data in content:
+                    await asyncio.to_thread(spool.write, data)
+                    if spool.tell() > request.project.size:  # which the first member reports
+                        break
+                for at, (values, member) in enumerate(members):
+                    spool.seek(0)
+                    files = read_in_thread(iter(partial(spool.read, 1 << 20), b""))
+                    run_id = f"{sweep.id}.{at + 1:0{len(str(len(members)))}}"
+                    await self._submit(msgspec.structs.replace(member, reuse=reused.get(at)), files, run_id, values)
+        except BaseException as error:
+            with suppress(MeshError):
+                await asyncio.shield(sweep.cancel())
+            if isinstance(error, OSError) and not isinstance(error, MeshError):
+                raise StorageError(f"cannot buffer the sweep's files: {error.strerror}; check TMPDIR") from None
+            raise
+        return sweep
+
+    async def get_sweep(self, sweep: str) -> SweepHandle:
+        """Return the handle for a sweep's id or name, for one of its members, or for "last". Raises InvalidInput."""
+        if SWEEP_ID.fullmatch(sweep_id := sweep):
+            with suppress(NoLeader):  # the last known state is still useful
+                await self._mesh.state.barrier("linearizable", POLL_S)
+        else:
+            sweep_id = sweep_of((await self._detached.get(sweep)).id)
+        if not sweep_id or not (handle := SweepHandle(self._mesh, self._detached, sweep_id)).jobs:
+            raise InvalidInput(f"{sweep!r} is not a sweep of this mesh; `meshnode runs status` lists the runs")
+        return handle
+
+    async def _package(
+        self, command: str | Sequence[str], folder: str | os.PathLike[str] | None, options: Mapping[str, object]
+    ) -> Package:
+        words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
+        root = None if folder is None else Path(folder)
+        return await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
+
+    async def _check_sweep(self, sweep: SweepHandle, request: JobRequest, count: int) -> None:
+        self._placement_for(request)
+        for one in self._mesh.members():
+            if one.role == "node" and one.state != "left" and not one.protocol_level:  # it would ignore the budget
+                raise InvalidInput(f"a sweep needs a newer meshnode on all nodes; upgrade {one.name}")
+        await self._mesh.state.barrier("linearizable")
+        if full := self._mesh.state.machine.runs.why_full(f"{sweep.id}.1", count):
+            raise InvalidInput(f"there is no room for {count} more jobs: {full}")
+
+    async def _counterparts(self, name: str, members: Sequence[tuple[grid.Values, JobRequest]]) -> dict[int, str]:
+        """Pair members, by position, with the earlier jobs that have the same values, or else the same command."""
+        try:
+            earlier = [one.stored for one in (await self.get_sweep(name)).jobs]
+        except InvalidInput:
+            earlier = [await self._find(name)]
+        specs, found = {one.run_id: await one.spec() for one in earlier}, dict[int, str]()
+        unused = {grid.key_of(spec.values): run_id for run_id, spec in specs.items()}
+        for at, (values, _) in enumerate(members):
+            if (run_id := unused.pop(grid.key_of(values), None)) is not None:
+                found[at] = run_id
+        unused = {_command_key(specs[run_id]): run_id for run_id in unused.values()}
+        for at, (_, member) in enumerate(members):
+            if at not in found and (run_id := unused.pop(_command_key(member), None)) is not None:
+                found[at] = run_id
+        if not found:
+            raise InvalidInput(f"no job of {name} has the values or the command of a member; leave out --reuse")
+        return found
+
+    def _placement_for(self, request: JobRequest) -> tuple[Placement, KeyRing]:
         placement, keys = self._detached.placement.for_code(request.tags), self._site().keys
         if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
-            raise Unreachable(f"{no_host(self._mesh, request.tags)}, or add --here")
-        run, reused = await self._new_run(request)
+            raise Unreachable(f"{no_host(self._mesh, request.tags)}{'' if request.each else ', or add --here'}")
+        return placement, keys
+
+    async def _submit(
+        self, request: JobRequest, content: AsyncIterable[bytes], run_id: str = "", values: grid.Values | None = None
+    ) -> JobHandle:
+        webhook = None if request.notify is None else webhook_part(request.notify)
+        placement, keys = self._placement_for(request)
+        run, reused = await self._new_run(request, run_id)
         earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
         is_from_python = current_actor().name.startswith("unix:")  # the command line has its own warning
         if is_from_python and earlier is not None and earlier.budget and request.budget_usd is None:
             log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
         spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
-        deltas = _deltas(run, request, content, reused, keys)
+        deltas = _deltas(run, request, content, reused, keys, values)
         await self._detached.submitter.commit(
             run,
             spec,
@@ -223,6 +272,7 @@ class Jobs:
         """Remove what ended jobs have left on this node, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(erase_secrets_of_ended_jobs(self._mesh, self._detached.store))
+            tasks.create_task(remove_ended_budgets(self._mesh))
             if self._accepts:
                 tasks.create_task(maintain_folders(self._site().unstored, self._mesh, self._detached))
 
@@ -231,20 +281,23 @@ class Jobs:
         if self._accepts:
             remove_leftovers(self._site().folder)
 
-    async def _new_run(self, request: JobRequest) -> tuple[Run, JobReader | None]:
+    async def _new_run(self, request: JobRequest, run_id: str = "") -> tuple[Run, JobReader | None]:
         reused = None if request.reuse is None else await self._find(request.reuse)
         given = {NAME: request.name, "reuse": reused and reused.run_id}
         settings = {"by": request.by or user_at_host(), "project": request.project.digest}
         return new_run(
-            request.title, KIND, settings | {key: value for key, value in given.items() if value}, ""
+            request.title, KIND, settings | {key: value for key, value in given.items() if value}, run_id
         ), reused
 
     async def _find(self, name: str) -> JobReader:
         """Return a job of the mesh, or else one that ran on this machine."""
         try:
-            return (await self.get(name)).stored
+            job = await self.get(name)
         except InvalidInput:
             return await find_in_store(self._detached.store, name)
+        if job.id != name and sweep_of(job.id):
+            raise InvalidInput(f"{name!r} is a sweep; add --each, or reuse one member, such as {job.id}")
+        return job.stored
 
 
 async def find_in_store(store: LocalStore, name: str) -> JobReader:
@@ -255,42 +308,14 @@ async def find_in_store(store: LocalStore, name: str) -> JobReader:
     return JobReader.in_store(store, run.run_id)
 
 
-async def follow_log(job: JobReader, may_write: Callable[[], Awaitable[bool]] | None = None) -> AsyncIterator[str]:
-    """Yield a job's output until it has all been read. may_write: returns whether to wait for more."""
-    offset = 0
-    while True:
-        may_grow = may_write is not None and await may_write()
-        try:
-            piece = await job.log(offset)
-        except (Unreachable, StorageError):
-            if not may_grow:
-                raise
-        else:
-            if piece.text:
-                yield piece.text
-            if piece.next > offset:
-                offset = piece.next
-                continue
-        if not may_grow:
-            return
-        await asyncio.sleep(FOLLOW_S)
-
-
-async def download(job: JobReader, folder: Path) -> dict[str, Path]:
-    """Write a job's result files into a folder; see `save_files`."""
-    loop, (files, content) = asyncio.get_running_loop(), await job.open_results()
-
-    async def next_chunk() -> bytes:
-        return await anext(content, b"")
-
-    chunks = iter(lambda: asyncio.run_coroutine_threadsafe(next_chunk(), loop).result(), b"")
-    return await asyncio.to_thread(save_files, files, chunks, folder, job.run_id)
-
-
 def _as_job(handle: RunHandle) -> JobHandle:
     if not isinstance(handle, JobHandle):
         raise InvalidInput(f"run {handle.id} is not a job; see `meshnode runs status {handle.id}`")
     return handle
+
+
+def _command_key(job: parts.JobSpec | JobRequest) -> bytes:
+    return grid.key_of([job.command, job.env, job.stdin])
 
 
 def _rows_of(job: JobReader) -> RowSource:
@@ -302,10 +327,16 @@ def _content(packed: Package) -> AsyncIterator[bytes]:
 
 
 async def _deltas(
-    run: Run, request: JobRequest, content: AsyncIterable[bytes], reused: JobReader | None, keys: KeyRing
+    run: Run,
+    request: JobRequest,
+    content: AsyncIterable[bytes],
+    reused: JobReader | None,
+    keys: KeyRing,
+    values: grid.Values | None = None,
 ) -> AsyncIterator[Delta]:
     """Yield the writes that store a new job."""
     spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
+    spec = msgspec.structs.replace(spec, values=values or {})
     described = {parts.SPEC: spec, parts.STATE: JobState(), parts.PROJECT: request.project}
     yield Delta(parts=[json_part(number, value) for number, value in described.items()])
     if prices := ({} if reused is None else await reused.prices()) | request.prices:

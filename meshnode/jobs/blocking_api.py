@@ -11,6 +11,10 @@ from meshnode.detached.blocking_api import BlockingRunHandle
 from meshnode.jobs.api import JobHandle, Jobs
 from meshnode.jobs.reader import JobResult
 from meshnode.jobs.request import JobOptions
+from meshnode.jobs.sweeps.grid import Each
+from meshnode.jobs.sweeps.handle import SweepHandle
+from meshnode.jobs.sweeps.table import SweepStatus
+from meshnode.jobs.terms import Prices
 from meshnode.state.blocking_api import Runner
 
 
@@ -35,6 +39,21 @@ class BlockingJobs:
         """Return the handle for an id, a name or "last"."""
         return BlockingJobHandle(self._run, self._run(self._jobs.get(run)))
 
+    def sweep(
+        self,
+        command: str | Sequence[str],
+        *,
+        each: Each,
+        folder: str | os.PathLike[str] | None = None,
+        **options: Unpack[JobOptions],
+    ) -> BlockingSweepHandle:
+        """Submit one job for each combination of values, which replace `{NAME}` in the arguments."""
+        return BlockingSweepHandle(self._run, self._run(self._jobs.sweep(command, each=each, folder=folder, **options)))
+
+    def get_sweep(self, sweep: str) -> BlockingSweepHandle:
+        """Return the handle for a sweep's id or name."""
+        return BlockingSweepHandle(self._run, self._run(self._jobs.get_sweep(sweep)))
+
 
 class BlockingJobHandle(BlockingRunHandle):
     """One job; see `JobHandle`."""
@@ -57,3 +76,38 @@ class BlockingJobHandle(BlockingRunHandle):
     def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
         """Write the job's new and changed files into a folder, and return their paths. Older files are renamed."""
         return self._run(self._handle.download(folder))
+
+
+class BlockingSweepHandle:
+    """One sweep; see `SweepHandle`."""
+
+    def __init__(self, run: Runner, handle: SweepHandle) -> None:
+        self.id, self._run, self._handle = handle.id, run, handle
+
+    def progress(self) -> SweepStatus:
+        """Return the table so far."""
+        return self._run(self._handle.progress())
+
+    def wait(self, timeout_s: float | None = None) -> SweepStatus:
+        """Wait until no member is queued or running, and return the table."""
+        return self._run(self._handle.wait(timeout_s))
+
+    def download(self, folder: str | os.PathLike[str]) -> dict[str, Path]:
+        """Write `sweep.csv` and a folder for each member, and return these folders by run id."""
+        return self._run(self._handle.download(folder))
+
+    def cancel(self) -> None:
+        """Cancel the unfinished members permanently."""
+        self._run(self._handle.cancel())
+
+    def pause(self) -> None:
+        """Stop the unfinished members until they are resumed."""
+        self._run(self._handle.pause())
+
+    def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
+        """Continue the paused and failed members. budget_usd: a new total for the sweep."""
+        self._run(self._handle.resume(budget_usd=budget_usd, prices=prices))
+
+    def delete(self) -> None:
+        """Delete all members."""
+        self._run(self._handle.delete())

@@ -34,7 +34,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The fixed description of a job.
 
     command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
-    secrets: their names. economy_for_s: None without economy mode.
+    secrets: their names. economy_for_s: None without economy mode. values: those of a sweep's member.
     """
 
     command: list[str]
@@ -50,6 +50,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     restart: Restart = "always"
     exact_replay: bool = False
     economy_for_s: float | None = None
+    values: dict[str, str] = {}
 
 
 class JobState(msgspec.Struct, kw_only=True):

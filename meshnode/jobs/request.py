@@ -24,6 +24,7 @@ from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.exported_variables import named_variables
 from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.parts import JobSpec, Restart
+from meshnode.jobs.sweeps import grid
 from meshnode.jobs.terms import checked_prices
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.shipping.active_environment import find_environment, shell_interpreters
@@ -79,7 +80,10 @@ class JobOptions(TypedDict, total=False):
 
 
 class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`."""
+    """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`.
+
+    each: for a sweep, its values by name.
+    """
 
     command: list[str]
     project: Project
@@ -100,6 +104,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     economy_for_s: float | None = None
     notify: str | None = None
     by: str | None = None
+    each: dict[str, list[str]] = {}
 
     def __repr__(self) -> str:
         return f"JobRequest({self.title!r})"  # without the secrets
@@ -120,6 +125,24 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         derived = {"script": self.script, "seed": seed, "secrets": sorted(self.secrets)}
         economy = {"economy_for_s": self.economy_for_s or (ECONOMY_FOR_S if self.economy else None)}
         return msgspec.convert(msgspec.structs.asdict(self) | derived | economy, JobSpec)
+
+    def members(self) -> list[tuple[grid.Values, JobRequest]]:
+        """Return the values and the request of each member of a sweep. Raises InvalidInput or TooLarge."""
+        members = []
+        for values in grid.combinations(self.each, [*self.command[1:], *self.env.values(), self.stdin]):
+            member = msgspec.structs.replace(
+                self,
+                command=[self.command[0], *(grid.fill(word, values) for word in self.command[1:])],
+                env={name: grid.fill(value, values) for name, value in self.env.items()},
+                stdin=grid.fill(self.stdin, values),
+                keep=[grid.fill(path, values) for path in self.keep],
+                each={},
+                budget_usd=None,
+            )
+            KeptFiles(member.keep)
+            member.check_arguments()
+            members.append((values, member))
+        return members
 
     def check(self) -> None:
         """Raise InvalidInput or TooLarge unless the job can run."""
@@ -222,7 +245,8 @@ def package(
         )
     known = known or ConfiguredSecrets()
     known.values.update(value for name, value in request.secrets.items() if name not in settings)
-    is_result = result_filter(root, out, words)
+    filled = [word for _, one in request.members() for word in one.command[1:]] if request.each else []
+    is_result = result_filter(root, out, [*words, *dict.fromkeys(filled)])
     project, excluded = scan_project(root, known, may_be_empty=True, secret_names=request.secrets, is_result=is_result)
     request = msgspec.structs.replace(
         request, command=words, project=project, keep=[_as_in_job(one, root) for one in request.keep]
@@ -260,7 +284,7 @@ def _with_variables(packed: Package, known: ConfiguredSecrets) -> Package:
     given, bases = request.env | request.secrets, {name for one in VENDORS.values() for name in one.base_variables}
     named = named_variables(packed.folder, (one.path for one in project.files), request.command)
     passed = {
-        name: value
+        name: grid.escape(value, request.each)
         for name, value in named.items()
         if not (name in given or name in bases or is_secret(name, value) or detector.holds_secret(os.fsencode(value)))
     }

@@ -17,6 +17,7 @@ import structlog
 from msgspec.structs import replace
 
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import is_new_warning
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
@@ -278,9 +279,11 @@ class TaskService:
             if not self._runs_own and is_live and self._needs_fallback_pool(message, pool):
                 pool = await self._fallback_pool()
             return await self._run_own_app(pool, message, caller)
-        except (AppError, UnknownMethod):
+        except (AppError, UnknownMethod) as error:
             if not is_job:
                 raise
+            if is_new_warning(warning := f"{message.program} runs in the script's own process: {error}"):
+                log.warning(warning)
         # Only threads see what the main block of the job's script has set up.
         os.environ[SOCKET_VARIABLE] = self._environment[SOCKET_VARIABLE]  # for `session.models`
         return await self._run_own_app(await self._fallback_pool(), message, caller)

@@ -76,6 +76,14 @@ class ScoreHistory(msgspec.Struct):
         """The best of the largest evaluations. A minibatch often scores 100 by chance."""
         return max(self.evaluations, key=lambda one: (one.examples, one.score), default=None)
 
+    def final_score(self) -> tuple[float | None, str]:
+        """Return the held-out score if it is known, or else the last one, and which of them it is."""
+        if self.result is not None and self.result.held_out_score is not None:
+            return self.result.held_out_score, "held-out"
+        if not self.evaluations:
+            return None, ""
+        return self.evaluations[-1].score, f"last evaluation (n={self.evaluations[-1].examples})"
+
     def checkpoint(self) -> Checkpoint:
         """Encode the history. It replaces the stored one."""
         return Checkpoint(0, msgspec.json.encode(self))
@@ -124,12 +132,13 @@ class ScoreRecorder:
         return True
 
     def _trim(self) -> None:
-        """Enforce the limits by dropping the smallest evaluations, and among those the worst."""
+        """Enforce the limits by dropping the smallest evaluations, and among those the worst. The last one stays."""
         history = self.history
         kept: list[ObservedEvaluation] = []
         prompts: dict[str, dict[str, str]] = {}
         room = MAX_TOTAL_CHARACTERS
-        for one in sorted(history.evaluations, key=lambda one: (-one.examples, -one.score))[:MAX_EVALUATIONS]:
+        *earlier, last = history.evaluations
+        for one in [last, *sorted(earlier, key=lambda one: (-one.examples, -one.score))][:MAX_EVALUATIONS]:
             if one.prompt not in prompts:
                 prompt = history.prompts[one.prompt]
                 if (room := room - sum(len(name) + len(text) for name, text in prompt.items())) < 0:
@@ -137,7 +146,7 @@ class ScoreRecorder:
                 prompts[one.prompt] = prompt
             kept.append(one)
         history.is_trimmed |= len(kept) < len(history.evaluations)
-        history.evaluations, history.prompts = sorted(kept, key=lambda one: one.at), prompts
+        history.evaluations, history.prompts = sorted([*kept[1:], *kept[:1]], key=lambda one: one.at), prompts
 
 
 def _storable(instructions: dict[str, str], redact: Callable[[str], str]) -> dict[str, str]:

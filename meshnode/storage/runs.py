@@ -13,6 +13,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 import msgspec
 
 from channels.text import readable
+from consensus.machines.runs import sweep_of
 from meshnode.errors import InvalidInput
 from meshnode.errors import StorageError as StorageError
 from meshnode.storage.run_owner import run_by_us
@@ -224,8 +225,8 @@ def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id:
 
 
 def is_generated_id(run: str) -> bool:
-    """Return whether this has the form of the ids that `new_run` generates."""
-    return re.fullmatch(r"\d{8}-\d{6}-[0-9a-f]{6}", run) is not None
+    """Return whether this has the form of the ids that `new_run` generates, or of a sweep's member."""
+    return re.fullmatch(r"\d{8}-\d{6}-[0-9a-f]{6}", run) is not None or bool(sweep_of(run))
 
 
 def storable(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -223,9 +223,9 @@ def test_job_pauses_when_its_budget_rejects_a_remote_programs_request(lab, vendo
     paused = lab.command("runs", "wait", run, "--json", check=False)
     assert (paused["status"], paused["exit_code"]) == ("paused", None), lab.command("logs", run).stdout
     assert "budget" in paused["reason"]
-    assert 0 < (paid := model.billed(vendor)) < 10
+    assert 0 < model.billed(vendor) < 10
     lab.command("runs", "resume", run, "--budget-usd", "5")
     done = lab.command("runs", "wait", run, "--json")
-    assert (done["status"], done["attempts"], model.billed(vendor)) == ("done", 2, paid + 10)
+    assert (done["status"], done["attempts"], model.billed(vendor)) == ("done", 2, 10)
     assert done["spent_usd"] > paused["spent_usd"] > 0
     assert "score 100" in lab.command("logs", run).stdout

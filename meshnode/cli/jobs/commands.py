@@ -21,6 +21,7 @@ from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
+from meshnode.cli.jobs.sweeps import print_sweep, sweep_named, wait_for_sweep
 from meshnode.cli.runs.control import attached_run
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.setup.node_log import print_node_log
@@ -34,7 +35,10 @@ if TYPE_CHECKING:
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGS]...")
 @click.option("--name", metavar="NAME", help="A name for the job, to use instead of its id.")
-@budget_option(description="Pause the job when its model requests have cost this much.")
+@click.option(
+    "--each", metavar="NAME=A,B", multiple=True, help="Sweep: one job for each value of {NAME}, such as a,b or 1..4."
+)
+@budget_option(description="Pause the job or sweep when its model requests have cost this much.")
 @price_option
 @click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
 @click.option(
@@ -56,7 +60,7 @@ if TYPE_CHECKING:
     help="Whether to start an interrupted job again. Use never for a script with side effects. [always]",
 )
 @click.option("--keep", metavar="PATH", multiple=True, help="Restore this file or folder when the job restarts.")
-@click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job instead of paying for them.")
+@click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job or sweep for free.")
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times, random ids and paths match too.")
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
 @click.option("--economy-for", metavar="DURATION", help="Like --economy, but stop waiting after this long. [8h]")
@@ -91,9 +95,12 @@ def submit(
     """
     from meshnode.cli.apps.deploy import local_secrets
     from meshnode.evaluation.run_writer import user_at_host
+    from meshnode.jobs.sweeps import grid
 
     if node.no_mesh and not here:
         raise click.BadParameter("needs a job on this machine; add --here", param_hint="--no-mesh")
+    if here and given["each"]:
+        raise click.BadParameter("needs a mesh; run `meshnode up --accept-apps`, and omit --here", param_hint="--each")
     timeout, economy_for = given.pop("timeout"), given.pop("economy_for")
     options = given | {
         "tags": pairs_of(given["tags"], "--tag", "gpu=yes"),
@@ -102,10 +109,11 @@ def submit(
         "timeout_s": None if timeout is None else seconds_of(timeout, "--timeout"),
         "economy_for_s": None if economy_for is None else seconds_of(economy_for, "--economy-for"),
         "by": user_at_host(),
+        "each": grid.parse(given["each"]),
     }
     known = local_secrets(node, dry_run=True)
     packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files, out))
-    _report(packed, shows_log=here or out is not None)
+    _report(packed, shows_log=here or (out is not None and not given["each"]))
     _report_budget(packed, None if here else node)
     if here:
         from meshnode.cli.jobs.here import run_here
@@ -113,6 +121,14 @@ def submit(
         run_here(packed, node, out, as_json=as_json)
         return
     status = _upload(packed, node)
+    if packed.request.each:
+        wait = shlex.join(["meshnode", "runs", "wait", "--out", str(out or "results"), status["run"], *node.flags()])
+        print_status(f"submitted {len(status['members'])} jobs; `{wait}` gets their files")
+        if out is None:
+            print_sweep(status, as_json=as_json)
+        else:
+            wait_for_sweep(status["run"], node, out, as_json=as_json)
+        return
     if out is not None:
         print_status(f"submitted job {status['run']}; Ctrl-C ends only the wait")
         wait_for_job(status, node, out, as_json=as_json, shows_log=True)
@@ -135,6 +151,8 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
             raise click.UsageError("a node's log can be read only on its own machine; for a job's output, give RUN")
         print_node_log(follow=follow)
         return
+    if sweep := sweep_named(run, node):
+        raise click.UsageError(f"{run!r} is a sweep; give one of the runs that `meshnode runs status {sweep}` lists")
     if (attached := attached_run(run, node)) is not None:
         print_local_log(attached)
         return
@@ -222,6 +240,7 @@ def _report(packed: Package, *, shows_log: bool) -> None:
         "--reuse",
         "--economy",
         "--here",
+        "--each",
     }
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
         print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")
@@ -230,17 +249,18 @@ def _report(packed: Package, *, shows_log: bool) -> None:
 def _report_budget(packed: Package, node: MeshConnection | None) -> None:
     """State the job's budget, or that it has none. node: None for a job that runs here."""
     budget, reuse = packed.request.budget_usd, packed.request.reuse
-    dropped = None if reuse is None else "the budget of the earlier job, if it had one"
-    if reuse is not None and node is not None and attached_run(reuse, node) is None:
+    what = "sweep" if packed.request.each else "job"
+    dropped = None if reuse is None else f"the budget of the earlier {what}, if it had one"
+    if what == "job" and reuse is not None and node is not None and attached_run(reuse, node) is None:
         with suppress(MeshError):  # it ran here, or the submission reports the problem
             earlier = get(node, f"/detached-runs/{quote(reuse, safe='', errors='replace')}")
             dropped = earlier["budget"] and f"the budget of job {earlier['run']}, {earlier['budget']:g} USD"
     if budget is not None:
-        print_status(f"the job's budget is {budget:g} USD")
+        print_status(f"the {what}'s budget is {budget:g} USD")
     elif dropped:
-        print_status(f"warning: the job has no budget: --reuse does not keep {dropped}; set one with --budget-usd")
+        print_status(f"warning: the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd")
     else:
-        print_status("the job has no budget of its own; --budget-usd sets one")
+        print_status(f"the {what} has no budget of its own; --budget-usd sets one")
 
 
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:
@@ -252,5 +272,5 @@ def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:
         yield msgspec.json.encode(packed.request) + b"\n"
         yield from project_chunks(packed.folder, packed.request.project)
 
-    [status] = post_lines(node, "/jobs", body(), timeout_s=UPLOAD_S)
+    [status] = post_lines(node, "/sweeps" if packed.request.each else "/jobs", body(), timeout_s=UPLOAD_S)
     return status

@@ -49,7 +49,7 @@ def follow_log(run: str, node: MeshConnection, *, follow: bool, stream: TextIO |
                 return
             reasons.report(piece["run"])
             time.sleep(POLL_S)
-        piece = _get_with_retries(node, f"/jobs/{piece['run']}/log?offset={piece['next']}")
+        piece = get_with_retries(node, f"/jobs/{piece['run']}/log?offset={piece['next']}")
 
 
 def print_local_log(run: str) -> None:
@@ -80,11 +80,6 @@ def wait_for_job(
     status: Mapping[str, Any], node: MeshConnection, out: Path | None, *, as_json: bool, shows_log: bool = False
 ) -> None:
     """Wait until a job is inactive, save its files, print its result, and exit with its command's code."""
-    import msgspec
-
-    from meshnode.jobs.files import save_files
-    from meshnode.jobs.reader import ResultFile
-
     run = status["run"]
     try:
         if shows_log:
@@ -98,10 +93,8 @@ def wait_for_job(
             f"`meshnode runs cancel {shlex.join(words)}` stops it"
         )
         raise
-    result, saved = _get_with_retries(node, f"/jobs/{run}"), None
-    if out is not None:
-        files = msgspec.convert(result["files"], list[ResultFile])
-        saved = save_files(files, get_chunks(node, f"/jobs/{run}/files"), out, run)
+    result = get_with_retries(node, f"/jobs/{run}")
+    saved = None if out is None else save_results(result, node, out)
     if status["status"] == "failed" and not shows_log and not as_json:
         tail = get(node, f"/jobs/{run}/log?offset=-4000")["text"]
         write_output("".join(tail.splitlines(keepends=True)[-20:]), sys.stderr)
@@ -113,10 +106,21 @@ def wait_for_job(
     finish_job(result | outcome, saved, "" if result.get("needs_option") else advice, as_json=as_json)
 
 
+def save_results(result: Mapping[str, Any], node: MeshConnection, out: Path) -> dict[str, Path]:
+    """Write the files that a job's result lists into a folder."""
+    import msgspec
+
+    from meshnode.jobs.files import save_files
+    from meshnode.jobs.reader import ResultFile
+
+    files = msgspec.convert(result["files"], list[ResultFile])
+    return save_files(files, get_chunks(node, f"/jobs/{result['run']}/files"), out, result["run"])
+
+
 def _wait_until_inactive(run: str, node: MeshConnection) -> Any:
     """Report why a job waits, and return its status once it has ended or paused."""
     reasons = _WaitReasons(node)
-    while (status := _get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
+    while (status := get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
         reasons.show(status)
         began_at = time.monotonic()
         with suppress(MeshError, json.JSONDecodeError):  # the next request for the status retries, or reports it
@@ -219,7 +223,7 @@ class _WaitReasons:
     def report(self, run: str) -> None:
         """Check the job's status, at most once in `STATUS_S`."""
         if time.monotonic() - self._checked_at > STATUS_S:
-            self.show(_get_with_retries(self._node, f"/detached-runs/{run}"))
+            self.show(get_with_retries(self._node, f"/detached-runs/{run}"))
             self._checked_at = time.monotonic()
 
     def show(self, status: Mapping[str, Any]) -> None:
@@ -229,7 +233,7 @@ class _WaitReasons:
         self._last = status["reason"]
 
 
-def _get_with_retries(node: MeshConnection, path: str) -> Any:
+def get_with_retries(node: MeshConnection, path: str) -> Any:
     """Send a GET, and repeat it while the node or the job's copies are briefly unavailable."""
     began_at = time.monotonic()
     while True:

@@ -22,6 +22,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import RETRY_S, pause_before_retry
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.jobs.output import wait_for_job
+from meshnode.cli.jobs.sweeps import also_for_sweeps
 from meshnode.cli.optimize import report as optimize_report
 from meshnode.cli.optimize.report import write_state
 from meshnode.cli.optimize.selection_report import report_selection, round_view
@@ -35,6 +36,7 @@ from meshnode.errors import InvalidInput, MeshError, error_of
 @click.argument("run", required=False)
 @mesh_options
 @json_option
+@also_for_sweeps
 def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
     """Show the progress of one detached run, or of all."""
     if run is not None and (attached := attached_run(run, node)) is not None:
@@ -78,6 +80,7 @@ def status(run: str | None, node: MeshConnection, as_json: bool) -> None:
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
 @mesh_options
 @json_option
+@also_for_sweeps
 def wait(
     run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: MeshConnection, as_json: bool
 ) -> None:
@@ -131,6 +134,7 @@ def wait(
 @click.argument("run")
 @mesh_options
 @json_option
+@also_for_sweeps
 def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
     """End a detached run or a demo selection, keeping its finished rows."""
     with suppress(MeshError):  # an earlier release, or a problem that the next request reports
@@ -145,6 +149,7 @@ def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
 @click.argument("run")
 @mesh_options
 @json_option
+@also_for_sweeps
 def pause(run: str, node: MeshConnection, as_json: bool) -> None:
     """Stop a detached run until it is resumed."""
     print_run_status(post(node, f"{_detached_path(run, node)}/pause"), as_json=as_json)
@@ -157,6 +162,7 @@ def pause(run: str, node: MeshConnection, as_json: bool) -> None:
 @click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
 @mesh_options
 @json_option
+@also_for_sweeps
 def resume(
     run: str,
     budget: float | None,
@@ -174,6 +180,7 @@ def resume(
 @click.argument("run")
 @mesh_options
 @json_option
+@also_for_sweeps
 def delete(run: str, node: MeshConnection, as_json: bool) -> None:
     """Delete all copies of a detached run."""
     deleted = post(node, f"{_detached_path(run, node)}/delete")

@@ -10,6 +10,7 @@ from typing import Any, get_args
 from urllib.parse import urlsplit
 
 from consensus.machines.ledger import NANO, Kind, Per, Rules
+from consensus.machines.runs import sweep_of
 from meshnode.core.config.limits import MIN_TOKENS
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.text.money import dollars
@@ -38,6 +39,7 @@ def accounts_of(call: Call) -> tuple[str, ...]:
         ("run", origin.run),
         ("node", origin.node),
         ("run", origin.inner_run),
+        ("run", origin.run and sweep_of(origin.run)),
     )
     return (f"model {call.model}", *[f"{scope} {name}" for scope, name in named if name])
 

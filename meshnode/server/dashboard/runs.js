@@ -112,6 +112,8 @@ function isScored(run) {
 const isOptimization = (run) => run.kind === "optimisation";
 
 async function showRun(id) {
+  if (sweepOf(id)) void followSweep(sweepOf(id), id).catch(showError);
+  if (sweepOf(id) === id) return showCommands(`meshnode runs status ${id}`, `mesh.jobs.get_sweep("${id}").progress()`);
   let run = await request(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
   let hasPicked = false; // until the user picks a trial, the page follows the best one
   document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;

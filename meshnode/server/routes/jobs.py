@@ -32,13 +32,18 @@ _DOWNLOAD = {"Content-Disposition": "attachment", "X-Content-Type-Options": "nos
 
 async def submit_job(request: Request) -> Response:
     """Submit a job with its files."""
+    return json_response(await (await node_of(request).jobs.submit_stream(*await read_job(request))).progress(), 202)
+
+
+async def read_job(request: Request) -> tuple[JobRequest, AsyncIterator[bytes]]:
+    """Return a submission's first line, and the stream of its files. Raises InvalidInput or TooLarge."""
     body = _chunks(request)
     line = await anext(body)
     try:
         job = msgspec.json.decode(line, type=JobRequest)
     except UNDECODABLE as error:
         raise InvalidInput(f"line 1, the job: {error}; send at least {{command, project}}") from None
-    return json_response(await (await node_of(request).jobs.submit_stream(job, body)).progress(), 202)
+    return job, body
 
 
 async def get_result(request: Request) -> Response:

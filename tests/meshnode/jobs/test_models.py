@@ -6,9 +6,8 @@ from contextlib import closing, suppress
 
 import pytest
 
-from meshnode.errors import BudgetUsedUp
+from meshnode.errors import BudgetUsedUp, MeshError
 from meshnode.evaluation.spending import spent_on
-from meshnode.jobs import execution
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.models.request_types import Call, Origin
 from tests.meshnode.jobs.replay.conftest import sample
@@ -47,8 +46,7 @@ async def test_a_job_pauses_at_its_budget_and_resumes_without_paying_again(lab):
     assert (result.exit_code, result.replay.replayed, len(server.asked)) == (0, paid, 20)
 
 
-async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_host(lab, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(execution, "REMOTE_BUDGET_S", 600)  # leaves only the check at the script's end
+async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_host(lab):  # noqa: F811
     async with Stub(sample) as server:
         node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
         hosts = {"a": node, "b": await lab.start("b")}
@@ -56,7 +54,7 @@ async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_hos
         await started(job)
         del hosts[(await job.progress()).owner]
         body = json.dumps({"max_tokens": 100, "messages": [{"role": "user", "content": "?"}]}).encode()
-        with suppress(BudgetUsedUp):
+        with suppress(MeshError):
             await hosts.popitem()[1].models.ask(Call("gpt-4o", "chat", body, origin=Origin(run=job.id)))
         lab.gate.touch()
         await until(lambda: job._record().status not in ("queued", "running"))

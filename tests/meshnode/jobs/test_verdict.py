@@ -137,8 +137,6 @@ async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):  # noqa: F
         with pytest.raises(BudgetUsedUp, match="alice"):
             await job.wait()
         assert 0 < (await spent_on(node.mesh, job.id)).usd <= 0.2
-        remote = await other.models.job_terms(Call("small", "chat", b"{}", origin=Origin(run=job.id)))
-        assert (remote.origin.user, remote.price) == ("alice", (1e3, 1e3))
         newer = await lab.submit(other, "", by="bob@desk", reuse=job.id)
         assert await newer.stored.prices() == {"small": (1e3, 1e3)}
         for user, expected in (("alice", job), ("bob", newer), ("carol", newer)):

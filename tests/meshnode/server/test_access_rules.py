@@ -30,6 +30,7 @@ RULES = {
         /data/runs/{run}/end /data/runs/{run}/records /data/runs/{run}/resolve /data/runs/{run}/search
         /detached-runs /detached-runs/{run} /detached-runs/{run}/result
         /jobs/{run} /jobs/{run}/log /jobs/{run}/log.txt /jobs/{run}/files /jobs/{run}/files/{path}
+        /sweeps/{sweep} /sweeps/{sweep}/wait
     """,
     ("session", "POST"): "/sign-in /sign-out",
     ("program", "POST"): "/programs/{name}",
@@ -38,7 +39,7 @@ RULES = {
         /advice /app/push /app/rollback /call /demos /demos/cancel /sign-in/link
         /ecosystems/restart /evaluate /event /leave /query /raft /reload
         /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
-        /detached-runs /detached-runs/{run}/{action} /jobs
+        /detached-runs /detached-runs/{run}/{action} /jobs /sweeps /sweeps/{sweep}/{action}
         /programs/{name}/check-budget /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
         /invitations /invitations/revoke /security/reload /security/revoke /security/rotate /variables/{name}
     """,

@@ -1,0 +1,124 @@
+"""Prints, waits for and controls a sweep."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from meshnode.cli.common.output import brief, print_json, print_pairs, print_status, print_table
+from meshnode.cli.connection.http_client import UPLOAD_S, get, post
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.jobs.output import get_with_retries, save_results
+from meshnode.cli.runs.detached import format_run_spend
+from meshnode.cli.runs.lookup import name_owner
+from meshnode.core.text.money import dollars
+from meshnode.errors import MeshError
+
+MAX_REASONS = 10
+
+
+def sweep_named(run: str, node: MeshConnection) -> str:
+    """Return the id of the sweep that an id, a name or "last" means, or "". A member's id means only that job."""
+    from consensus.machines.runs import SWEEP_ID, sweep_of
+
+    if SWEEP_ID.fullmatch(run):
+        return run
+    with suppress(MeshError):  # an earlier release, or a problem that the next request reports
+        if (found := get(node, f"/data/runs/{quote(run, safe='', errors='replace')}/resolve"))["run"] != run:
+            name_owner(run, sweep_of(found["run"]) or found["run"], found.get("by"))
+            return sweep_of(found["run"])
+    return ""
+
+
+def also_for_sweeps(command: Callable[..., None]) -> Callable[..., None]:
+    """Make a command of `runs` apply to all members if its RUN is a sweep."""
+
+    @functools.wraps(command)
+    def dispatch(run: str | None, node: MeshConnection, as_json: bool, **options: Any) -> None:
+        if not (sweep := run and sweep_named(run, node)):
+            command(run=run, node=node, as_json=as_json, **options)
+        elif given := [name for name in ("junit", "fail_under", "retry_failed") if options.get(name)]:
+            raise click.BadParameter("does not apply to a sweep", param_hint=f"--{given[0].replace('_', '-')}")
+        elif (action := command.__name__) == "wait":
+            wait_for_sweep(sweep, node, options["out"], as_json=as_json)
+        elif action == "status":
+            print_sweep(get(node, f"/sweeps/{sweep}", timeout_s=UPLOAD_S), as_json=as_json)
+        else:
+            body = {"budget_usd": options["budget"], "prices": options["prices"]} if action == "resume" else None
+            print_sweep(post(node, f"/sweeps/{sweep}/{action}", body, timeout_s=UPLOAD_S), as_json=as_json)
+
+    return dispatch
+
+
+def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
+    """Print a sweep's table, and why members have failed, paused or are in doubt."""
+    if as_json:
+        print_json(table)
+        return
+    pairs = {"sweep": table["run"], "name": table["name"], "status": table["status"], "spent": format_run_spend(table)}
+    print_pairs({name: value for name, value in pairs.items() if value})
+    rows = [
+        (
+            *(brief(one["values"].get(name, "?")) for name in table["names"]),
+            one["status"],
+            "-" if one["score"] is None else f"{one['score']:.2f}",
+            one["score_from"],
+            "-" if one["cost_usd"] is None else dollars(one["cost_usd"]),
+            f"{one['seconds']:.1f} s",
+            one["run"],
+        )
+        for one in table["members"]
+    ]
+    if rows:
+        print_table((*table["names"], "status", "#score", "score from", "#cost", "#time", "run"), rows)
+    runs: dict[str, list[str]] = {}
+    for one in table["members"]:
+        if one["reason"] and (one["seconds"] or one["status"] not in ("queued", "running")):
+            runs.setdefault(one["reason"], []).append(one["run"])
+    for reason, (first, *others) in list(runs.items())[:MAX_REASONS]:
+        print_status(f"{first}{f' and {len(others)} more' if others else ''}: {reason}")
+
+
+def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_json: bool) -> None:
+    """Wait until no member is active, save the files and print the table. Exit with 1 unless all are done."""
+    shown = None
+    while (counts := get_with_retries(node, f"/sweeps/{sweep}/wait"))["active"]:
+        if counts != shown:
+            ended = f"{counts['members'] - counts['active']} of {counts['members']} jobs have ended"
+            print_status("; ".join(filter(None, (ended, counts["reason"]))))
+        shown = counts
+    print_sweep(table := get(node, f"/sweeps/{sweep}", timeout_s=UPLOAD_S), as_json=as_json)
+    is_saved = out is None or _save(table, node, out)
+    if left := sum(one["status"] != "done" for one in table["members"]):
+        advice = f"`meshnode logs RUN` has a job's output, and `meshnode submit --reuse {sweep} …` keeps the responses"
+        if table["status"] == "paused":
+            advice = f"continue with `meshnode runs resume {sweep}`, and --budget-usd for a new total"
+        print_status(f"error: {left} of {len(table['members'])} jobs did not succeed; {advice}")
+    if left or not is_saved:
+        click.get_current_context().exit(1)
+
+
+def _save(table: dict[str, Any], node: MeshConnection, out: Path) -> bool:
+    """Save what can be read, and return whether that was everything."""
+    import msgspec
+
+    from meshnode.jobs.result_list import UnstoredFiles
+    from meshnode.jobs.sweeps.table import SweepStatus
+
+    status, is_complete = msgspec.convert(table, SweepStatus), True
+    print_status(f"the table is in {status.save(out)}, beside a folder for each job that has files")
+    for run, folder in status.folders().items():
+        try:
+            save_results(result := get(node, f"/jobs/{run}"), node, out / folder)
+            for unstored in result["unstored"]:
+                print_status(f"warning: {run}: {UnstoredFiles(**unstored).describe()}")
+        except MeshError as error:
+            print_status(f"error: cannot save the files of {run}: {error}")
+            is_complete = False
+    return is_complete

@@ -1,0 +1,66 @@
+"""A sweep's table."""
+
+from __future__ import annotations
+
+import csv
+import hashlib
+import io
+from pathlib import Path
+
+import msgspec
+
+from consensus.machines.runs import Status
+from meshnode.evaluation.table_export import csv_cell
+from meshnode.jobs.files import save_files
+from meshnode.jobs.reader import ResultFile
+from meshnode.jobs.sweeps.grid import folder_names
+
+CSV_FILE = "sweep.csv"
+_COLUMNS = ("status", "score", "score_from", "cost_usd", "seconds", "host", "run", "reason")
+
+
+class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
+    """One row. score_from: "held-out", or else "last evaluation" with its size. seconds: of all attempts.
+
+    If no copy of the job can be read, it has no values, and `reason` says so.
+    """
+
+    run: str
+    status: Status
+    reason: str
+    cost_usd: float | None
+    values: dict[str, str] = {}
+    score: float | None = None
+    score_from: str = ""
+    seconds: float = 0.0
+    host: str = ""
+
+
+class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A sweep's table. run: its id. status: "done" only if every member is. names: those of the values."""
+
+    run: str
+    name: str
+    status: Status
+    budget: float | None
+    spent_usd: float
+    names: list[str]
+    members: list[SweepMember]
+
+    def folders(self) -> dict[str, str]:
+        """Return the name of each member's results folder, by run id."""
+        return folder_names({one.run: one.values for one in self.members})
+
+    def to_csv(self) -> str:
+        """Return the table as CSV. A cell that a spreadsheet would execute starts with an apostrophe."""
+        writer = csv.writer(text := io.StringIO())
+        writer.writerow([*(f"each.{name}" if name in _COLUMNS else name for name in self.names), *_COLUMNS])
+        for one in self.members:
+            writer.writerow(map(csv_cell, (*map(one.values.get, self.names), *(getattr(one, key) for key in _COLUMNS))))
+        return text.getvalue()
+
+    def save(self, folder: Path) -> Path:
+        """Write `sweep.csv` into a folder. An older one is renamed."""
+        data = self.to_csv().encode()
+        file = ResultFile(CSV_FILE, len(data), hashlib.sha256(data).hexdigest())
+        return save_files([file], [data], folder, self.run)[CSV_FILE]
