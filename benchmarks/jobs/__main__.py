@@ -52,7 +52,7 @@ async def three_hosts(latency_s, *model_options):
         for name in "abc":
             flags = ["--name", name, "--port", "0", "--workers", "1", "--data-dir", f"{directory}/{name}", *seed]
             flags += ["--mesh-key", str(key), "--accept-apps", f"{directory}/{name}-apps", "--provider", "openai"]
-            hosts[name] = processes.start(name, ["start", *flags])
+            hosts[name] = processes.start(name, ["start", "--tag", f"host={name}", *flags])
             seed = ["--seed", (await hosts[name].wait_ready(120))["gossip"]]
         await wait_for_voters(hosts["a"], 3)
         folder = shutil.copytree(SCRIPTS, Path(directory, "project"))

@@ -143,6 +143,7 @@ class RunWorkers:
                 content: Callable[[], AsyncIterator[bytes]] = partial(job.project_content, project)
                 script = spec.script
                 variables = {"HOME": str(private), **await self._job_variables(code, spec, gateway, stack)}
+                private.mkdir(mode=0o700, exist_ok=True)
                 (private / ".env").write_bytes(project.outer_dotenv)
             else:
                 (project, content), script = await open_shipment(self._mesh, code, caller), code.script

@@ -19,7 +19,7 @@ from tests.docs.pages import ROOT, blocks
 from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
-GUIDES = "core first-job paused-job three-hosts select-demos share-a-gpu deploy team-budget upgrade-and-restore"
+GUIDES = "core first-job paused-job three-hosts sweep select-demos share-a-gpu deploy team-budget upgrade-and-restore"
 TESTED_ELSEWHERE = "optimize testing"  # in test_tutorial.py and tests/e2e/test_testing_cluster.py
 
 

@@ -36,6 +36,37 @@ if __name__ == "__main__":
     with meshnode.connect(app=app, workers=1) as mesh:
         evaluate(mesh, distributed=True)
 """
+DSPY = """
+import json, os, dspy, meshnode
+app = meshnode.App()
+STYLE, VENDOR = "plain", dspy.LM("openai/small", cache=False)
+
+class Question(dspy.Signature):
+    "Answer it."
+    question: str = dspy.InputField()
+    answer: str = dspy.OutputField(desc="one word")
+
+SHARED = dspy.Predict(Question)
+
+class QA(dspy.Module):
+    def __init__(self):
+        self.predict = dspy.ChainOfThought(Question)
+
+    def forward(self, question):
+        VENDOR(f"{question} {SHARED.demos}"), dspy.LM("mesh/small")(question)
+        return dspy.Prediction(style=STYLE, pid=os.getpid())
+
+@app.program("qa")
+def build():
+    return QA()
+
+if __name__ == "__main__":
+    with meshnode.connect(app=app) as mesh:
+        program = mesh.remote("qa")
+        for n, STYLE in enumerate(("plain", "careful", "plain")):
+            seen = program(question=str(n))
+            print("RESULT", json.dumps([seen.style, seen.pid != os.getpid()]))
+"""
 SELECT = """
 import asyncio, meshnode
 app = meshnode.App()
@@ -82,6 +113,14 @@ async def test_remote_requests_outlast_an_outage_and_replay_and_changed_globals_
         script = ASK + APP + "        STYLE = 'changed'\n        evaluate(mesh)"
         result, log, [replayed, local] = await finish(await lab.submit(node, script, "careful", reuse=first.id))
     assert (replayed, local[0], result.replay.replayed, result.replay.requested) == (remote, 100, 8, 8), log
+
+
+async def test_a_dspy_call_is_remote_exactly_while_the_scripts_globals_match(lab):
+    async with Stub(sample) as server:
+        node = await lab.start("a", models={"small": {"base": server.base}})
+        result, log, seen = await finish(await lab.submit(node, DSPY))
+    assert (seen, result.replay.requested) == ([["plain", True], ["careful", False], ["plain", True]], 6), log
+    assert "the variable STYLE differs" in log
 
 
 async def test_a_selection_replays_its_decision_on_fewer_hosts(lab):
