@@ -92,7 +92,7 @@ class _Walk:
 
     def __init__(self, package: str) -> None:
         self._package = package
-        self._folder = os.path.realpath(os.environ["_MESHNODE_JOB_FOLDER"])
+        self._folder = os.path.realpath(os.environ.get("_MESHNODE_JOB_FOLDER", "."))
         gateway = os.environ.get("_MESHNODE_JOB_GATEWAY", "").split("/")[2:]  # its address and key
         self._own_strings = [self._folder, *gateway, MAIN_AGAIN, "__main__"]
         self._pending: dict[str, Any] = {}
@@ -127,28 +127,31 @@ class _Walk:
 
     def _digest(self, value: Any) -> bytes:
         try:
-            text = self._describe(value, (), LIBRARY_DEPTH)
+            text = self._describe(value, {}, LIBRARY_DEPTH)
         except Exception:  # users' objects may raise anything, and then count as different
             return os.urandom(8)
         for own in self._own_strings:
             text = text.replace(own, "")
         return blake2b(text.encode(errors="surrogatepass"), digest_size=8).digest()
 
-    def _describe(self, value: Any, above: tuple[int, ...], depth: int) -> str:
+    def _describe(self, value: Any, seen: dict[int, tuple[int, Any]], depth: int) -> str:
+        """seen: numbers the objects so far, and holds them so that their ids are not reused."""
         if isinstance(value, str | Path) and type(value).__module__.startswith(("builtins", "pathlib")):
             self._strings.add(str(value)[:4096].replace(self._folder, ""))
             return repr(value)
         if value is None or type(value) in (bool, int, float, bytes):
             return repr(value)
-        if id(value) in above:
-            return "cycle"
+        if id(value) in seen:
+            return f"#{seen[id(value)][0]}"
         if type(value) in (list, tuple, dict) and len(value) > BULK_ITEMS:
             with suppress(TypeError, ValueError):
                 return json.dumps(value)
         module = type(value).__module__
         depth -= module != "builtins" and not self._is_users(module) and not isinstance(value, type | Mapping)
+        if depth >= 0 and not isinstance(value, tuple | frozenset):  # Python shares equal constants at will
+            seen[id(value)] = len(seen), value
         parts = () if depth < 0 or _OPAQUE.match(module) else self._parts(value)
-        texts = [self._describe(part, (*above, id(value)), depth) for part in parts]
+        texts = [self._describe(part, seen, depth) for part in parts]
         return f"{type(value).__name__}({','.join(sorted(texts) if isinstance(value, set | frozenset) else texts)})"
 
     def _parts(self, value: Any) -> Iterator[Any]:
@@ -177,8 +180,10 @@ class _Walk:
             yield from list(value.items() if isinstance(value, Mapping) else value)
         elif isinstance(value, types.FunctionType | classmethod | staticmethod) or hasattr(type(value), "cache_info"):
             yield getattr(value, "__wrapped__", None) or value.__qualname__.encode()
+        elif hasattr(type(value), "__array_interface__") and getattr(value, "dtype", None) != "O":
+            yield getattr(value, "shape", None), blake2b(value.tobytes()).digest()
         elif export := next((one for one in ("tolist", "to_dict", "toDict") if hasattr(type(value), one)), None):
-            yield getattr(value, export)()  # arrays, tables and DSPy's examples
+            yield getattr(value, export)()  # tensors, tables and DSPy's examples
         elif fields := getattr(value, "__dict__", None):
             kept = sorted(name for name in fields.keys() - _VOLATILE if is_users or not name.startswith("_"))
             yield from ((name.encode(), fields[name]) for name in kept)

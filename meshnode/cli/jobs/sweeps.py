@@ -88,7 +88,7 @@ def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
 def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_json: bool) -> None:
     """Wait until no member is active, save the files and print the table. Exit with 1 unless all are done."""
     shown = None
-    while (counts := get_with_retries(node, f"/sweeps/{sweep}/wait"))["active"]:
+    while not (counts := get_with_retries(node, f"/sweeps/{sweep}/wait"))["ended"]:
         if counts != shown:
             ended = f"{counts['members'] - counts['active']} of {counts['members']} jobs have ended"
             print_status("; ".join(filter(None, (ended, counts["reason"]))))

@@ -132,6 +132,8 @@ class SweepHandle:
             checkpoints = (await job._read("history", -1)).checkpoints if state.attempts else []
         except MeshError as error:
             return replace(row, reason=str(error))
+        if spent is None and state.attempts <= 1 and not state.replay.requested:
+            row = replace(row, cost_usd=0.0)
         score, source = ScoreHistory.load(checkpoints[0] if checkpoints else None).final_score()
         row = replace(row, values=spec.values, score=score, score_from=source, reason=row.reason or state.warning)
         return replace(row, seconds=round(state.seconds, 1), host=state.host)

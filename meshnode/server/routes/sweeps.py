@@ -41,11 +41,13 @@ async def get_table(request: Request) -> Response:
 async def wait_briefly(request: Request) -> Response:
     """Wait a moment for the end. Return how many members are still active, and why the first of them waits."""
     sweep = await node_of(request).jobs.get_sweep(request.path_params["sweep"])
+    has_ended = False
     with suppress(MeshTimeout):
         await sweep._wait_until_inactive(WAIT_S)
+        has_ended = True  # stopped members have also stored their files
     active = [one for one in sweep.jobs if one.status in ACTIVE]
     reason = (await active[0].progress()).reason if active else ""
-    return json_response({"members": len(sweep.jobs), "active": len(active), "reason": reason})
+    return json_response({"ended": has_ended, "members": len(sweep.jobs), "active": len(active), "reason": reason})
 
 
 async def control_sweep(request: Request) -> Response:

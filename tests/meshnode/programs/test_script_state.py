@@ -29,6 +29,9 @@ class Settings:
 STYLE, TONE, SETTINGS, ARGS, WORDS = "plain", Tone.DRY, Settings(), argparse.Namespace(n=1), {"a", "b"}
 CORPUS, PATTERN, HERE = list(range(5000)), re.compile("a"), pathlib.Path(__file__).parent
 LOCK, LOG, clean = threading.Lock(), logging.getLogger(__name__), lambda text: text
+SETTINGS.graph = [[] for _ in range(30)]
+for node in SETTINGS.graph:
+    node += SETTINGS.graph
 
 @functools.cache
 def helper():
