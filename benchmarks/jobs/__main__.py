@@ -38,7 +38,7 @@ CONNECTIONS = 16
 
 
 @asynccontextmanager
-async def three_hosts(latency_s, *model_options):
+async def three_hosts(latency_s, *model_options, names="abc"):
     """Yield the hosts' processes by name, a client, the vendor's URL and a copy of the scripts."""
     with (
         tempfile.TemporaryDirectory(prefix="jobs-") as directory,
@@ -49,12 +49,12 @@ async def three_hosts(latency_s, *model_options):
         os.environ.update(OPENAI_BASE_URL=vendor, OPENAI_API_KEY="made-up-vendor-key")
         save_keys(key := Path(directory, "mesh.key"), KeyFile((make_key(),)))
         hosts, seed = {}, []
-        for name in "abc":
+        for name in names:
             flags = ["--name", name, "--port", "0", "--workers", "1", "--data-dir", f"{directory}/{name}", *seed]
             flags += ["--mesh-key", str(key), "--accept-apps", f"{directory}/{name}-apps", "--provider", "openai"]
-            hosts[name] = processes.start(name, ["start", "--tag", f"host={name}", *flags])
+            hosts[name] = processes.start(name, ["start", *flags])
             seed = ["--seed", (await hosts[name].wait_ready(120))["gossip"]]
-        await wait_for_voters(hosts["a"], 3)
+        await wait_for_voters(hosts["a"], len(names))
         folder = shutil.copytree(SCRIPTS, Path(directory, "project"))
         config = meshnode.Config(port=0, http=False, role="client", seeds=(seed[1],), key_file=key)
         async with meshnode.Node(config) as client:

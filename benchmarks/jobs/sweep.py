@@ -3,6 +3,7 @@
     python -m benchmarks.jobs.sweep [REQUESTS_PER_JOB]
 
 Then a shorter sweep loses a host to SIGKILL, and is reused with one more model. A job has one request in flight.
+The single host is a mesh of its own. It mostly waits for its model, so the rest runs meanwhile.
 """
 
 import asyncio
@@ -31,17 +32,21 @@ async def finish(sweep):
     return dict(sorted(Counter(one.host for one in table.members).items()))
 
 
-async def main(requests=20):
+async def timed(mesh, requests):
+    began = time.monotonic()
+    hosts = await finish(await submit(mesh, requests))
+    print(f"jobs by host {hosts}: {(seconds := time.monotonic() - began):.1f} s", flush=True)
+    return seconds
+
+
+async def main(requests=30):
     configure_logs("error")
-    async with three_hosts(LATENCY_S) as mesh:
-        await finish(await submit(mesh, 1, seeds=1))  # each host builds the environment
-        seconds = []
-        for tags in ({"host": "a"}, {}):
-            began = time.monotonic()
-            hosts = await finish(await submit(mesh, requests, tags=tags))
-            seconds.append(time.monotonic() - began)
-            print(f"jobs by host {hosts}: {seconds[-1]:.1f} s", flush=True)
-        print(f"three hosts finish {seconds[0] / seconds[1]:.2f} times sooner", flush=True)
+    async with three_hosts(LATENCY_S, names="a") as single, three_hosts(LATENCY_S) as mesh:
+        for sweep in [await submit(one, 1, seeds=1) for one in (single, mesh)]:  # each host builds the environment
+            await finish(sweep)
+        on_one = asyncio.create_task(timed(single, requests))
+        await asyncio.sleep(5)  # its processes have started
+        on_three_s = await timed(mesh, requests)
 
         before, sweep = billed(mesh.vendor), await submit(mesh, SHORT)
         while billed(mesh.vendor) - before < 0.6 * 12 * SHORT:  # noqa: ASYNC110
@@ -56,6 +61,7 @@ async def main(requests=20):
         before = billed(mesh.vendor)
         await finish(await submit(mesh, SHORT, models=4, reuse=sweep.id))
         print(f"reuse with one more model: paid {billed(mesh.vendor) - before} of {16 * SHORT}; it needs {4 * SHORT}")
+        print(f"three hosts finish {await on_one / on_three_s:.2f} times sooner")
 
 
 if __name__ == "__main__":

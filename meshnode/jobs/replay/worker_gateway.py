@@ -14,6 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TypeAlias
 from urllib.parse import urlsplit
+from weakref import WeakSet
 
 import httptools
 
@@ -51,6 +52,7 @@ class WorkerGateway:
         self._broken = self._tasks = 0
         self._unsent, self._sending = b"", asyncio.Lock()
         self._on_held = on_held
+        self._clients: WeakSet[asyncio.StreamWriter] = WeakSet()
         self.stack = AsyncExitStack()
         self.opened: asyncio.Future[MeshError | None] = asyncio.get_running_loop().create_future()
         self.running = asyncio.create_task(self._run())
@@ -93,15 +95,20 @@ class WorkerGateway:
         self.environment = {name: value.replace(theirs, mine) for name, value in variables.items()}
         self.environment |= {NOTES_VARIABLE: notes, **past_proxies()}
         self.relay = JobRelay(self.environment[GATEWAY_VARIABLE], self._run_id, self._models.known_price_of)
-        self.stack.push_async_callback(self.relay.aclose)
+        self.stack.callback(self._disconnect)  # which also fails the relay's requests; it has no idle connections
         reading, self.output = os.pipe()
         self.stack.callback(os.close, self.output)
         os.set_blocking(reading, False)
         self._pipe = enter(os.fdopen(reading, "rb", 0))
         self.stack.callback(asyncio.create_task(self._follow_output()).cancel)
 
+    def _disconnect(self) -> None:
+        for writer in list(self._clients):
+            writer.close()
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Pass one request on. As in the job's own process, the gateway notices if its client gives up."""
+        self._clients.add(writer)
         raw, headers, is_complete = bytearray(), dict[bytes, bytes](), asyncio.Event()
         parser = httptools.HttpRequestParser(
             SimpleNamespace(on_header=headers.setdefault, on_message_complete=is_complete.set)

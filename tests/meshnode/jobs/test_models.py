@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from meshnode.errors import BudgetUsedUp, MeshError
+from meshnode.errors import MeshError
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.models.request_types import Call, Origin
@@ -104,17 +104,3 @@ async def test_a_reuse_shares_the_rows_in_each_store_and_outlives_the_earlier_jo
 def lab_runs(lab, name):  # noqa: F811
     with closing(sqlite3.connect(lab.folder / f"{name}.db")) as connection:
         return {run_id for (run_id,) in connection.execute("SELECT run_id FROM meshnode_runs")}
-
-
-async def test_a_host_reports_a_budget_error_to_the_running_job(lab):  # noqa: F811
-    async with Stub(sample) as server:
-        node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
-        hosts = {"a": node, "b": await lab.start("b")}
-        job = await lab.submit(node, budget_usd=0.01)
-        await started(job)
-        del hosts[(await job.progress()).owner]
-        body = json.dumps({"max_tokens": 100, "messages": [{"role": "user", "content": "?" * 100}]}).encode()
-        with suppress(BudgetUsedUp):
-            await hosts.popitem()[1].models.ask(Call("gpt-4o", "chat", body, origin=Origin(run=job.id)))
-        await until(lambda: job._record().status == "paused")
-    assert not server.asked

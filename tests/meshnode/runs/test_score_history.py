@@ -33,13 +33,13 @@ def test_a_later_attempt_adds_only_what_is_new():
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_EVALUATIONS", 10), ("MAX_TOTAL_CHARACTERS", 100)])
-def test_a_long_history_keeps_its_largest_and_best_evaluations(monkeypatch, limit, value):
+def test_a_long_history_keeps_its_largest_best_and_last_evaluations(monkeypatch, limit, value):
     monkeypatch.setattr(score_history, limit, value)
     recorder = ScoreRecorder(None)
     for number in range(100):
         recorder.add([report(100 - number, 40 if number % 20 == 0 else 3, f"{number:03}", at=number)], str)
     history = ScoreHistory.load(recorder.history.checkpoint())
-    assert [one.at for one in history.evaluations] == [0, 1, 2, 3, 4, 5, 20, 40, 60, 80]
+    assert [one.at for one in history.evaluations] == [0, 1, 2, 3, 4, 20, 40, 60, 80, 99]
     assert (len(history.prompts), history.is_trimmed) == (10, True)
 
 

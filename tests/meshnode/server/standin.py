@@ -13,6 +13,7 @@ from meshnode.core.live.service import LiveValues, NodeWatch
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.gateway.http.server import HttpServer, listen
+from meshnode.jobs.host import JobLoad
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
@@ -103,6 +104,7 @@ class StandIn:
     def __init__(self) -> None:
         self.models = NoModels()
         self.ecosystems = NoEcosystems()
+        self.jobs = SimpleNamespace(host=SimpleNamespace(load=JobLoad))
         self.detached = SimpleNamespace(ownership=SimpleNamespace(progress={}))
         self.serving = True
         self.phase: Literal["joining", "serving", "leaving"] = "serving"
