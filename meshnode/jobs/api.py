@@ -116,6 +116,7 @@ class Jobs:
         reused = {} if request.reuse is None else await self._counterparts(request.reuse, members)
         if request.budget_usd is not None:
             await commit_budget(self._mesh, sweep.id, request.budget_usd, 0.0)
+        jobs: list[JobHandle] = []
         try:
             with tempfile.TemporaryFile() as spool:
                 async for data in content:
@@ -123,10 +124,13 @@ class Jobs:
                     if spool.tell() > request.project.size:  # which the first member reports
                         break
                 for at, (values, member) in enumerate(members):
+                    if any(one.status == "cancelled" for one in jobs):
+                        raise MeshError(f"{sweep.id} was cancelled during its submission")
                     spool.seek(0)
                     files = read_in_thread(iter(partial(spool.read, 1 << 20), b""))
                     run_id = f"{sweep.id}.{at + 1:0{len(str(len(members)))}}"
-                    await self._submit(msgspec.structs.replace(member, reuse=reused.get(at)), files, run_id, values)
+                    reusing = msgspec.structs.replace(member, reuse=reused.get(at))
+                    jobs.append(await self._submit(reusing, files, run_id, values))
         except BaseException as error:
             with suppress(MeshError):
                 await asyncio.shield(sweep.cancel())
