@@ -22,6 +22,7 @@ VERSIONS = 100  # the packages of the first attempt
 # 150 has the prices; see `terms`
 CHOICE_PAGES = 200  # see `replay.notes`
 LOG_PAGES = 1_000
+DECISIONS = 500_000  # of demo selections; see `replay.shared_attempt`
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
 FILE_CHUNKS = 2_000_000
 RESULT_CHUNKS = 3_000_000
@@ -33,7 +34,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The fixed description of a job.
 
     command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
-    secrets: their names. economy_for_s: None without economy mode.
+    secrets: their names. economy_for_s: None without economy mode. values: those of a sweep's member.
     """
 
     command: list[str]
@@ -49,6 +50,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     restart: Restart = "always"
     exact_replay: bool = False
     economy_for_s: float | None = None
+    values: dict[str, str] = {}
 
 
 class JobState(msgspec.Struct, kw_only=True):

@@ -46,6 +46,7 @@ from meshnode.server.routes import (
     raft,
     security,
     sign_in,
+    sweeps,
     tap,
     variables,
 )
@@ -67,6 +68,7 @@ _RESOURCES = (
     gossip,
     invitations,
     jobs,
+    sweeps,
     key_rotation,
     limits,
     models,
