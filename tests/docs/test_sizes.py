@@ -13,7 +13,8 @@ meshnode.jobs.request MAX_ARGUMENT_BYTES
 meshnode.jobs.process MAX_PROCESSES RESERVE_BYTES GRACE_S
 meshnode.jobs.changes MAX_FILES MAX_BYTES
 meshnode.detached.inputs MAX_INPUT_BYTES MAX_ITEM_BYTES
-consensus.machines.runs MAX_UNFINISHED
+consensus.machines.runs MAX_UNFINISHED MAX_UNFINISHED_MEMBERS
+meshnode.jobs.sweeps.grid MAX_MEMBERS
 consensus.machines.variables MAX_VARIABLES MAX_TOTAL_BYTES
 consensus.machines.values MAX_NAME_LENGTH MAX_METADATA_KEYS MAX_METADATA_LENGTH
 consensus.machines.promotions MAX_STATE_BYTES MAX_VERSIONS MAX_HISTORY

@@ -35,6 +35,8 @@ async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLin
     assert {name for name in loaded if name.startswith(("meshnode", "channels", "consensus"))} == {
         "meshnode",
         "meshnode._moved",
+        "meshnode._package_names",
+        "consensus",
         "meshnode.core",
         "meshnode.core.import_hooks",
         "meshnode.errors",
