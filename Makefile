@@ -44,7 +44,7 @@ test: $(READY)  ## the test suite, on 2 cores in under 5 minutes
 
 acceptance: $(READY)  ## the tests marked slow, and long scenarios with real processes
 	$(PYTEST) -n 3 -m "slow and not soak and not docker" $(SUITE) $(ARGS)
-	$(PYTEST) -n 2 -m "not soak" tests/acceptance tests/netns
+	$(PYTEST) -n 3 -m "not soak" tests/acceptance tests/netns
 
 # Third-party clients have their own environment, because their pinned versions may conflict with ours.
 CLIENTS := .make/clients

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 
@@ -15,7 +14,7 @@ def import_ours() -> None:
     for name in _A_FILE_OF:
         if (file := _foreign_file(find_spec(name))) is not None:
             raise ImportError(describe_clash(name, file), name=name, path=file)
-        import_module(name)
+        __import__(name)
 
 
 def clashes_in(folder: str) -> dict[str, str]:

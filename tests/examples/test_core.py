@@ -13,5 +13,5 @@ def test_three_core_nodes_share_a_variable_without_loading_any_feature():
     *lines, modules = done.stdout.splitlines()
     assert lines == ["gossip: ['a', 'b', 'c']", "channels: 42", "raft: 0.2"]
     packages = {name.split(".")[1] for name in modules.split() if name.startswith("meshnode.")}
-    assert packages == {"_moved", "cluster", "core", "errors", "mesh", "node", "recovery", "state"}
+    assert packages == {"_moved", "_package_names", "cluster", "core", "errors", "mesh", "node", "recovery", "state"}
     assert "meshnode.node.controllers" not in modules

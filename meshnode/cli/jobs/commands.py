@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 )
 @click.option("--env", metavar="NAME=VALUE", multiple=True, help="Set a variable that is not secret.")
 @click.option(
-    "--direct", metavar="SERVER", multiple=True, help="Leave requests to HOST[:PORT][/PATH] out of budget and replay."
+    "--direct", metavar="SERVER", multiple=True, help="Leave requests to this server or route out of budget and replay."
 )
 @click.option("--input", "stdin", metavar="TEXT", multiple=True, help="A line for input() to read; repeat for more.")
 @click.option("--timeout", metavar="DURATION", help="End the command after this long, such as 90, 30m or 12h.")

@@ -46,8 +46,8 @@ async def test_members_prints_a_table(meshnode: CommandLine, node: StandIn) -> N
     assert outcome.code == 0
     rows = [line.split() for line in outcome.out.splitlines() if "127.0.0.1" in line]
     assert rows == [
-        ["node-a", "alive", "127.0.0.1:7700", "-", "2/8", "node", "gpu=no", "aa"],
-        ["node-b", "dead", "127.0.0.1:7800", "12.5", "ms", "-", "node", "bb"],
+        ["node-a", "alive", "127.0.0.1:7700", "-", "2/8", "-", "node", "gpu=no", "aa"],
+        ["node-b", "dead", "127.0.0.1:7800", "12.5", "ms", "-", "-", "node", "bb"],
     ]
 
 

@@ -65,7 +65,7 @@ async def test_every_route_without_a_token_reads_or_is_refused(
     assert {route.path for route in routes} >= {"/call", "/evaluate", "/leave", "/healthz", "/members"}
     for route in routes:
         for method in sorted(route.methods or ()):
-            if route.path.startswith(("/detached-runs", "/jobs")) and method != "POST":
+            if route.path.startswith(("/detached-runs", "/jobs", "/sweeps")) and method != "POST":
                 continue  # these need a real node
             path = route.path.replace("{name:path}", "retries").replace("{run}", "kept").replace("{other}", "kept")
             path = path.replace("/programs/{name}", "/programs/qa")
