@@ -150,13 +150,14 @@ class ErrorInfo(NamedTuple):
 #: The classes of `meshnode.errors` by name, which that module registers. Another process reports only a name or a code.
 OURS: dict[str, ErrorInfo] = {}
 
-#: Class names from `channels` and `consensus`, which do not import meshnode. Unlisted ones are PROGRAM errors.
+#: Class names from other modules, and from `channels` and `consensus`. Unlisted ones are PROGRAM errors.
 _LOWER_PACKAGES: Mapping[Category, str] = {
     Category.FAILED: "DeadlineExceeded",
     Category.SETTING: "AddressInUse ChangeRefused",
     Category.REQUEST: "Refused CredentialError Malformed EntryTooLarge EntryTooDeep RefusedByRule",
     Category.ABSENT: "UnknownCommand SnapshotRefused",
     Category.BUSY: "NotLeader TransferUnderWay Backlogged",
+    Category.DISK: "DamagedValue",
 }
 
 #: Exception class names from DSPy, OpenAI, Anthropic, LiteLLM, HTTP clients and Python, followed by the codes that our

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -143,6 +144,7 @@ def test_a_job_leads_with_the_report_of_optimize_and_has_a_receipt(vendor, clust
     from playwright.sync_api import expect
 
     (project := tmp_path / "project").mkdir()
+    shutil.copy(ROOT / "examples/tickets/support.csv", project)
     start = readme_blocks("Submitting a script")[0].splitlines()[:-4]
     (project / "tune.py").write_text("\n".join([*start, *readme_blocks("Optimizing the script")]))
     save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import queue
 from collections import Counter
 from types import SimpleNamespace
 
@@ -46,9 +47,22 @@ def searches(inputs, state=None):
     return {"answer": "yes"}
 
 
+class Indexed:
+    """Copies would share its library object, so it is built for each state."""
+
+    def __init__(self):
+        self.connections = queue.Queue()
+
+    def load_state(self, state):
+        self.state = state
+
+    def __call__(self, inputs):
+        return searches(inputs)
+
+
 def indexed():
     use("index")
-    return searches
+    return Indexed()
 
 
 def judge(example, prediction, trace=None):
