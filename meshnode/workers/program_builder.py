@@ -270,7 +270,7 @@ def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] 
 def _serves_every_state(instance: Any, keeps: Keeps) -> bool:
     if hasattr(instance, "with_state"):
         return True
-    # What calls leave behind, such as cached answers, must not reach those of another state.
+    # An instance that calls mutate, for example by caching responses, cannot be shared between states.
     return keeps != "worker" and _takes_state(instance) and not hasattr(instance, "load_state")
 
 
