@@ -24,8 +24,8 @@ and calls the handler, which `request_handling` runs to completion. Large and re
 small unbatched packets may bypass ZeroMQ on a `direct_link` (see `direct_link_pool`, `direct_handshake` and
 `framed_tcp`). `peers` manages links, `link_events` reacts to link changes, and `timeout_sweep` checks deadlines on a
 `coarse_timer`. `reliable_delivery`, `overflow_policy`, `chunks`, `streams` and `topics` implement the per-channel
-behavior. `thread_priority` sets scheduler hints, `security` authenticates peers, and `tunnel` carries connections to
-peers that cannot be dialed. Each module imports only lower layers.
+behavior. `heartbeats` detects dead connections, `thread_priority` sets scheduler hints, `security` authenticates peers,
+and `tunnel` carries connections to peers that cannot be dialed. Each module imports only lower layers.
 
 Wire protocol
 =============
@@ -33,11 +33,17 @@ Wire protocol
 **Connections.** Each channel is a ROUTER bound to its own TCP port (ZMTP 3.1, NULL or CURVE). Connect a ROUTER or
 DEALER to it whose routing id is the MessagePack array
 
-    [version = 1, own node id, target node id, 8 random bytes]
+    [version = 1, own node id, target node id, 8 random bytes, heartbeats? = false]
 
 The random bytes are new for every connection. Under CURVE the node id must match the client's key. A connection with a
 malformed id or the wrong target is closed. Connections are bidirectional: the bound side sends on the peer's connection
 unless it has opened its own. Unregistered peers may connect and send requests.
+
+**Heartbeats.** If the routing id announces heartbeats, the bound side responds to the first packet with one, and from
+then on both sides send one every 2 s. It is a frame of five bytes: 0xC1, and the credit (little-endian) for the packets
+read since the last one. A packet costs the length of its first frame plus 512. Senders stop when over 4 MiB are
+outstanding, so send an extra heartbeat after every 512 KiB. Any connection is closed after 30 s of silence; a peer
+without these heartbeats may send ZMTP's instead.
 
 **Packets.** One ZeroMQ message is one packet: a frame with the MessagePack array
 

@@ -97,8 +97,11 @@ class LoopSocket:
                 self._again = True
                 self.loop.call_soon(self._wake)
 
-    def read_now(self, limit: int) -> None:
-        """Read up to `limit` queued packets, regardless of the budgets. Do not call this from `take`."""
+    def read_now(self, limit: int) -> bool:
+        """Read up to `limit` packets, regardless of the budgets, and return whether more are queued.
+
+        Do not call this from `take`.
+        """
         for _ in range(limit):
             if self._closed or not zmq_poll(self._items, 0):
                 break
@@ -106,6 +109,7 @@ class LoopSocket:
         if not self._closed:
             self.drained()
             self.check()
+        return not self._closed and bool(zmq_poll(self._items, 0))
 
     def close(self) -> None:
         """Unregister from the event loop. The owner must close the socket."""

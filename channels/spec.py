@@ -63,7 +63,7 @@ class ChannelSpec(msgspec.Struct, frozen=True, kw_only=True):
     chunk_window: chunks in flight per peer; grows on high-latency links (`channels.chunk_pacing`).
     packet_bytes: batch size limit, which bounds how long one decode blocks the event loop.
     drain, drain_s: packet and time limits per socket wake-up. The time limit also applies to sends to one peer.
-    wire_packets: ZeroMQ's high-water mark per peer and direction. Small where stale data is worse than lost data.
+    wire_packets: full packets queued per peer and direction. Small where stale data is worse than lost data.
     share: fraction of event loop time that receiving may use.
     slice_s, nice: time slice and niceness of the I/O thread (`channels.thread_priority`).
     replay: messages retained per topic for late subscribers.

@@ -6,6 +6,7 @@ and lose a path at any time. It preserves order within a path unless configured 
 
 from __future__ import annotations
 
+import math
 from typing import Any, Literal, Protocol, TypeAlias
 
 #: Send results. sent: accepted.   full: retry after `on_drained`.   gone: the path is down.
@@ -19,7 +20,21 @@ class Path:
     `link` is the wire's handle for the connection. A path is never reused after it goes down.
     """
 
-    __slots__ = ("address", "expiring", "link", "opened_at", "outbound", "owner", "peer", "persistent", "source", "up")
+    __slots__ = (
+        "address",
+        "consumed",
+        "credit",
+        "expiring",
+        "link",
+        "opened_at",
+        "outbound",
+        "owner",
+        "peer",
+        "persistent",
+        "silent_intervals",
+        "source",
+        "up",
+    )
 
     def __init__(self, peer: str, link: Any, *, outbound: bool, address: str, opened_at: float) -> None:
         self.peer = peer
@@ -32,6 +47,10 @@ class Path:
         self.persistent = False  # stays open while idle
         self.expiring = False  # its route is about to close, but still works
         self.source = -1  # the connection's file descriptor, if it has one
+        # See `channels.heartbeats`.
+        self.credit = math.inf  # bytes that we may send; inf: the peer has not announced heartbeats
+        self.consumed = 0  # credit to return to the peer
+        self.silent_intervals = 0
 
 
 class Receiver(Protocol):

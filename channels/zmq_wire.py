@@ -2,23 +2,22 @@
 
 Design notes:
 
-- Every connection has a unique, unguessable routing id: `[version, node id, target id, nonce]` in MessagePack. So ids
+- Every connection has a unique, unguessable routing id: an `Announcement` in MessagePack. So ids
   cannot be taken over, ROUTER_HANDOVER stays off, a restarted peer never collides with its old connection, and packets
   for an address's previous owner are rejected.
 - ROUTER_MANDATORY reports full or missing peers instead of silently dropping messages.
 - Socket monitors report connects and disconnects. Nothing is passed to ZeroMQ for a disconnected peer, and a lost
   connection's queue is discarded. The layer above reconnects on demand.
 - A disconnect is reported on another socket than the packets before it, which may be a closing peer's last responses.
-  So queued packets are read first, up to `wire_packets` from all peers.
+  So its queued packets are read first.
 - ROUTER cannot close an inbound connection, so we shut down its TCP socket.
+- ZMTP heartbeats must stay off; see `channels.heartbeats`. TCP keepalive holds NAT mappings while the loop is blocked.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
-import socket as sockets
 import struct
 from collections import deque
 from contextlib import suppress
@@ -31,9 +30,11 @@ from zmq.backend import Socket
 
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, ChannelError
+from channels.heartbeats import HEARTBEAT_BYTES, PACKET_COST, RETURN_BYTES, Heartbeats, credit_in
 from channels.security import Security, ZapHandler
 from channels.socket import LoopSocket, receive
 from channels.spec import ChannelSpec, Limits, Timing
+from channels.tcp_state import shut_down_inbound
 from channels.thread_priority import is_io_thread, lower_priority, set_time_slice, threads
 from channels.tunnel import TunnelEntrance, Tunnels
 from channels.wire import Path, Receiver, Sent
@@ -43,6 +44,9 @@ CLOSE_LINGER_MS = 200
 PRIORITIZE_AFTER_S = 0.1
 #: Frames up to this size are copied, because a zero-copy send wakes a pyzmq thread that competes for the GIL.
 COPY_BELOW = 128 * 1024
+#: The length of each connection's receive queue, which must not fill up (`channels.heartbeats`).
+RECEIVE_PACKETS = 16384
+_MAX_KEEPALIVE_S = 32767  # Linux's limit
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 send = Socket.send  # as `channels.socket.receive`
@@ -62,6 +66,7 @@ class Announcement(msgspec.Struct, array_like=True, frozen=True):
     node_id: str
     target: str
     nonce: bytes
+    heartbeats: bool = False
 
 
 class ZmqWire:
@@ -95,6 +100,7 @@ class ZmqWire:
         self._by_address: dict[str, Path] = {}
         self._count = 0
         self._finished: deque[_Frames] = deque()  # packets read early by `_finish_reading`
+        self._heartbeats = Heartbeats(spec, timing.heartbeat_s, self._paths, self._send_heartbeat, self._fail)
         self._loops: list[LoopSocket] = []
         self._sockets: list[zmq.Socket[bytes]] = []
         self._monitors: list[zmq.Socket[bytes]] = []
@@ -141,7 +147,7 @@ class ZmqWire:
     def _router(self, timing: Timing) -> zmq.Socket[bytes]:
         socket = self._context.socket(zmq.ROUTER)
         self._sockets.append(socket)
-        heartbeat_ms = int(timing.heartbeat_s * 1000)
+        probe_s = min(_MAX_KEEPALIVE_S // 3, max(1, round(timing.heartbeat_s / 2)))
         spec = self._spec
         largest = max(spec.packet_bytes, max(spec.chunk_from, spec.chunk_bytes) if spec.chunk_from else spec.body_bytes)
         frame_bytes = largest * 2 + 65536
@@ -151,11 +157,12 @@ class ZmqWire:
             (zmq.LINGER, 0),
             (zmq.MAXMSGSIZE, frame_bytes),
             (zmq.SNDHWM, self._spec.wire_packets),
-            (zmq.RCVHWM, self._spec.wire_packets),
-            (zmq.HEARTBEAT_IVL, heartbeat_ms),
-            (zmq.TCP_MAXRT, heartbeat_ms * 3),
-            (zmq.HEARTBEAT_TIMEOUT, heartbeat_ms * 15),
-            (zmq.HEARTBEAT_TTL, heartbeat_ms * 15),
+            (zmq.RCVHWM, RECEIVE_PACKETS),
+            (zmq.TCP_MAXRT, int(timing.heartbeat_s * 3000)),
+            (zmq.TCP_KEEPALIVE, 1),
+            (zmq.TCP_KEEPALIVE_IDLE, 3 * probe_s),
+            (zmq.TCP_KEEPALIVE_INTVL, probe_s),
+            (zmq.TCP_KEEPALIVE_CNT, 3),
             (zmq.HANDSHAKE_IVL, int(timing.handshake_s * 1000)),
             (zmq.RECONNECT_IVL, 50),
             (zmq.RECONNECT_IVL_MAX, 1000),
@@ -187,7 +194,6 @@ class ZmqWire:
         monitor = socket.get_monitor_socket(_OUT_EVENTS if socket is self._connecting else _IN_EVENTS)
         self._monitors.append(monitor)
         event = self._on_out_event if socket is self._connecting else self._on_in_event
-        self._monitors.append(monitor)
         self._loops.append(LoopSocket(monitor, self._loop, lambda head: event(monitor, head), _noop))
         spec = self._spec
         loop_socket = LoopSocket(
@@ -218,7 +224,7 @@ class ZmqWire:
         if other is not None:
             # A new node id at the same address means that the previous node has exited.
             self._fail(other, f"{address} now belongs to {peer}")
-        announcement = Announcement(VERSION, self.node_id, peer, secrets.token_bytes(8))
+        announcement = Announcement(VERSION, self.node_id, peer, secrets.token_bytes(8), heartbeats=True)
         socket = self._connecting
         socket.setsockopt(zmq.ROUTING_ID, msgspec.msgpack.encode(announcement))
         # Our local id for this connection. Set raw, because not all pyzmq versions have a typed option.
@@ -246,14 +252,19 @@ class ZmqWire:
         entrance.task.add_done_callback(lambda _: self._tunneled.pop(path.link))
         return entrance.address
 
+    def _paths(self) -> list[Path]:
+        return [*self._outbound.values(), *self._inbound.values()]
+
     def _fail(self, path: Path, why: str) -> None:
-        """Close an outbound path and report it, unless it is closed already."""
-        if path.link in self._outbound and not self._connecting.closed:
+        """Close a path and report it, unless it is closed already."""
+        if (self._outbound if path.outbound else self._inbound).get(path.link) is path and not self._connecting.closed:
             self.disconnect(path)
             self.receiver.on_down(path, why)
 
     def send(self, path: Path, frame: bytes, body: bytes | memoryview | None = None) -> Sent:
         """Hand one packet to ZeroMQ."""
+        if path.credit <= 0:
+            return "full"
         if path.outbound:
             socket, self._connecting_loop.has_sent = self._connecting, True
         else:
@@ -279,7 +290,15 @@ class ZmqWire:
                 send(socket, body, _NOBLOCK)
             else:
                 send(socket, body, _NOBLOCK, False)
+        path.credit -= len(frame) + PACKET_COST
         return "sent"
+
+    def _send_heartbeat(self, path: Path, frame: bytes) -> bool:
+        credit, path.credit = path.credit, 1  # it is free, or two peers without credit would wait for each other
+        sent = self.send(path, frame)
+        path.credit = credit
+        self._loop.call_soon(self.flushed)
+        return sent == "sent"
 
     def flushed(self) -> None:
         """Poll for input on the sockets that have just sent."""
@@ -317,7 +336,19 @@ class ZmqWire:
             self._deliver_prefetched()
         path = self._outbound.get(link)
         if path is not None:
-            self._on_packet(path, message, body)
+            self._take(path, message, body)
+
+    def _take(self, path: Path, message: Any, body: memoryview | None) -> None:
+        """Handle a heartbeat, or deliver a packet and return its credit."""
+        path.silent_intervals = 0
+        size = len(message)
+        if size == HEARTBEAT_BYTES and (credit := credit_in(message.bytes)) is not None:
+            self._heartbeats.received(path, credit)
+            return
+        path.consumed += size + PACKET_COST
+        if path.consumed >= RETURN_BYTES:
+            self._heartbeats.send(path)
+        self._on_packet(path, message, body)
 
     def _finish_reading(self) -> None:
         """Finish reading a packet whose first frame ZeroMQ may have prefetched during a poll.
@@ -336,7 +367,7 @@ class ZmqWire:
             link, message, body = self._finished.popleft()
             path = self._outbound.get(link)
             if path is not None:
-                self._on_packet(path, message, body)
+                self._take(path, message, body)
 
     def _receive_bound(self, link: bytes) -> None:
         socket = self._bound
@@ -345,7 +376,7 @@ class ZmqWire:
             self._receive_first(link)
             return
         message: Any = receive(socket, _NOBLOCK, False)
-        self._on_packet(path, message, self._body(socket) if message.more else None)
+        self._take(path, message, self._body(socket) if message.more else None)
 
     def _body(self, socket: zmq.Socket[bytes]) -> memoryview | None:
         """Return the second frame without copying, or None if the packet has too many frames."""
@@ -367,25 +398,32 @@ class ZmqWire:
             return
         message: Any = socket.recv(zmq.NOBLOCK, copy=False)
         body = self._body(socket) if message.more else None
+        if credit_in(message.bytes) is not None:
+            return  # left over from a connection that we have closed
         try:
             source = int(message.get(zmq.SRCFD))
         except zmq.ZMQError:
             # ZeroMQ mistakes some garbage for ZMTP 1 messages, which have no metadata.
             self.receiver.on_garbage("stranger")
             return
-        why, peer = self._identify(link, message)
-        if why is not None:
-            self.receiver.on_garbage(why)
+        announced = self._identify(link, message)
+        if isinstance(announced, str):
+            self.receiver.on_garbage(announced)
             shut_down_inbound(source, self.address)
             return
         self._process_disconnects()
+        peer = announced.node_id
         path = Path(peer, link, outbound=False, address="", opened_at=self._loop.time())
         path.source = source
         path.persistent = self._tunnels is not None and self._tunnels.is_persistent(peer)
         self._inbound[link] = self._by_source[source] = path
+        self._heartbeats.start()
+        if announced.heartbeats:
+            self._heartbeats.received(path, 0)
+            self._heartbeats.send(path)
         self.receiver.on_up(path)
         if path.up:
-            self._on_packet(path, message, body)
+            self._take(path, message, body)
 
     def _process_disconnects(self) -> None:
         """Process pending disconnect events, so that none is attributed to a new connection reusing the descriptor."""
@@ -394,43 +432,45 @@ class ZmqWire:
             while True:
                 self._on_in_event(monitor, receive(monitor, _NOBLOCK), may_read=False)
 
-    def _identify(self, link: bytes, message: zmq.Frame) -> tuple[str | None, str]:
+    def _identify(self, link: bytes, message: zmq.Frame) -> Announcement | str:
+        """Return a connection's announcement, or the reason to reject it."""
         try:
             announced = msgspec.msgpack.decode(link, type=Announcement)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            return "stranger", ""
+            return "stranger"
         if announced.version != VERSION:
-            return "version", ""
+            return "version"
         if announced.target != self.node_id:
-            return "wrong_peer", ""
+            return "wrong_peer"
         if self._security is not None:
             if str(message.get("User-Id")) != announced.node_id:
-                return "impostor", ""
+                return "impostor"
             if not self._security.belongs(announced.node_id):
-                return "expelled", ""
+                return "expelled"
         if len(self._inbound) >= self._limits.peers:
-            return "peers", ""
-        return None, announced.node_id
+            return "peers"
+        return announced
 
     # Monitors
 
     def _on_out_event(self, monitor: zmq.Socket[bytes], head: bytes) -> None:
         event, value = _EVENT.unpack(head)
         path = self._by_address.get(monitor.recv(zmq.NOBLOCK).decode())
-        if path is None:
+        if path is None or (path.up and path.source < 0):  # ZeroMQ reconnects while we read the last packets
             return
         if event == zmq.EVENT_CONNECTED:
             path.source = value
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             path.up = True
+            self._heartbeats.start()
             self.receiver.on_up(path)
         elif event & _HANDSHAKE_FAILED:
             why = "it rejected our key" if self._security else "it does not speak our protocol"
             self._fail(path, f"{why}, or its tunnel closed" if path.link in self._tunneled else why)
         elif path.up and value == path.source:
             # The descriptor check ignores late events from an earlier connection to the same address.
-            self._connecting_loop.read_now(self._spec.wire_packets)
-            self._fail(path, "the connection was lost")
+            path.source = -1
+            self._read_last_packets(path)
 
     def _on_in_event(self, monitor: zmq.Socket[bytes], head: bytes, *, may_read: bool = True) -> None:
         event, value = _EVENT.unpack(head)
@@ -440,14 +480,23 @@ class ZmqWire:
             return
         path = self._by_source.pop(value, None)
         if path is not None and may_read:
-            self._bound_loop.read_now(self._spec.wire_packets)
-        if path is not None and not self._bound.closed and self._inbound.pop(path.link, None) is not None:
-            path.up = False
-            self.receiver.on_down(path, "the connection was lost")
+            self._read_last_packets(path)
+        elif path is not None:
+            self._fail(path, "the connection was lost")
+
+    def _read_last_packets(self, path: Path) -> None:
+        """Read a lost path's queued packets, a batch in each loop iteration, and then report the loss."""
+        socket = self._connecting_loop if path.outbound else self._bound_loop
+        path.silent_intervals = 1  # until its next packet
+        if socket.read_now(self._spec.wire_packets) and not path.silent_intervals:
+            self._loop.call_soon(self._read_last_packets, path)
+        else:
+            self._fail(path, "the connection was lost")
 
     def close(self) -> None:
         """Close all sockets, lingering briefly to send queued packets."""
         self._prioritizing.cancel()
+        self._heartbeats.close()
         for loop_socket in self._loops:
             loop_socket.close()
         for socket in self._sockets:
@@ -468,28 +517,6 @@ class ZmqWire:
             for tunnel in pending:
                 tunnel.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
-
-
-def shut_down_inbound(descriptor: int, address: str) -> None:
-    """Shut down an inbound connection by descriptor; ZeroMQ then notices and closes it.
-
-    The descriptor may have been closed and reused, for example by an HTTP client or a listener (which would make ZeroMQ
-    abort). So only a connection accepted at `address` is touched.
-    """
-    try:
-        copy = os.dup(descriptor)
-    except OSError:
-        return  # closed already
-    try:
-        connection = sockets.socket(fileno=copy)
-    except OSError:
-        os.close(copy)
-        return
-    with connection, suppress(OSError):
-        connection.getpeername()  # raises for a listener or a closed connection
-        here = connection.getsockname()
-        if isinstance(here, tuple) and str(here[1]) == address.rpartition(":")[2]:
-            connection.shutdown(sockets.SHUT_RDWR)
 
 
 def _noop() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from channels.zmq_wire import shut_down_inbound
+from channels.tcp_state import shut_down_inbound
 
 
 @pytest.fixture

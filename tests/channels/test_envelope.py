@@ -95,7 +95,9 @@ def test_every_kind_of_message_has_golden_bytes() -> None:
 
 def test_announcement_matches_its_golden_bytes() -> None:
     announcement = Announcement(1, "node-a", "node-b", bytes(range(8)))
-    assert msgspec.msgpack.encode(announcement).hex() == "9401a66e6f64652d61a66e6f64652d62c4080001020304050607"
+    released = bytes.fromhex("9401a66e6f64652d61a66e6f64652d62c4080001020304050607")
+    assert msgspec.msgpack.decode(released, type=Announcement) == announcement
+    assert msgspec.msgpack.encode(announcement).hex() == "9501a66e6f64652d61a66e6f64652d62c4080001020304050607c2"
 
 
 def test_fields_appended_by_a_newer_version_are_skipped_and_missing_ones_filled_in() -> None:

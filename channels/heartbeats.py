@@ -1,0 +1,98 @@
+"""Heartbeats and flow control for ZeroMQ connections, in place of ZeroMQ's own.
+
+libzmq aborts the process if it sends or answers a ZMTP heartbeat on a connection that broke while its receive queue was
+full (its issues 4364 and 3937). So we send none. Peers up to release 0.5.0 do, and libzmq always answers them. So the
+receive queue is also far longer than such a peer fills, and credit limits what the other peers put into it.
+
+A heartbeat is an ordinary frame that returns the credit for the packets read since the previous one. The layers above
+never see it, so it does not keep an idle link open. Only peers that have announced heartbeats get any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import struct
+from collections.abc import Callable
+
+from channels.spec import MIB, ChannelSpec
+from channels.tcp_state import silent_for_s
+from channels.timer_alignment import next_aligned_time
+from channels.wire import Path
+
+#: A marker that begins no MessagePack or JSON value, and the credit in bytes.
+_HEARTBEAT, _MARKER = struct.Struct("<BI"), 0xC1
+HEARTBEAT_BYTES = _HEARTBEAT.size
+#: A packet costs this much credit beyond its first frame. Chunks have a window of their own.
+PACKET_COST = 512
+#: Credit is returned as soon as this much has accumulated.
+RETURN_BYTES = MIB // 2
+#: Credit for packets in transit. Linux buffers as much for a connection, so this does not slow a long link.
+TRANSIT_BYTES = 4 * MIB
+#: Counted in this node's own intervals, so that a stalled process does not blame its peers.
+MAX_SILENT_INTERVALS = 15
+
+
+def credit_in(frame: bytes) -> int | None:
+    """Return the credit that a heartbeat carries, or None for any other frame."""
+    if len(frame) != HEARTBEAT_BYTES or frame[0] != _MARKER:
+        return None
+    return int(_HEARTBEAT.unpack(frame)[1])
+
+
+class Heartbeats:
+    """Sends the heartbeats of one wire, and reports its silent paths.
+
+    `paths()` lists the open paths, `send(path, frame)` returns whether it sent, and `fail(path, why)` closes one.
+    """
+
+    def __init__(
+        self,
+        spec: ChannelSpec,
+        interval_s: float,
+        paths: Callable[[], list[Path]],
+        send: Callable[[Path, bytes], bool],
+        fail: Callable[[Path, str], None],
+    ) -> None:
+        self._window = spec.wire_packets * spec.packet_bytes + TRANSIT_BYTES
+        self._interval_s = interval_s
+        self._paths = paths
+        self._send = send
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        """Run for as long as any path is open."""
+        if self._timer is None:
+            self._timer = self._loop.call_at(next_aligned_time(self._loop, self._interval_s), self._tick)
+
+    def close(self) -> None:
+        """Stop for good."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def received(self, path: Path, credit: int) -> None:
+        """Record a heartbeat. The first one enables heartbeats and flow control on the path."""
+        path.credit = min(self._window, path.credit + credit)
+
+    def send(self, path: Path) -> None:
+        """Send a heartbeat, if the peer understands them."""
+        if path.credit == math.inf or self._send(path, _HEARTBEAT.pack(_MARKER, path.consumed)):
+            path.consumed = 0
+
+    def _tick(self) -> None:
+        self._timer = None
+        timeout_s = MAX_SILENT_INTERVALS * self._interval_s
+        for path in self._paths():
+            if not path.up:
+                continue
+            self.start()
+            path.silent_intervals += 1
+            # Only the kernel sees the ZMTP heartbeats of an earlier release.
+            if path.silent_intervals > MAX_SILENT_INTERVALS and (
+                path.credit < math.inf or silent_for_s(path.source) > timeout_s
+            ):
+                self._fail(path, f"nothing arrived for {timeout_s:g} s")
+            else:
+                self.send(path)
