@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import atexit
 import json
+import os
 import secrets
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Mapping
@@ -22,7 +24,9 @@ from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.node_client import get_json
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError, MeshTimeout, Unreachable
+from meshnode.testing.containers import DockerProject
 from meshnode.testing.hosts import KEY_FILE, TOKEN_FILE, Hosts, ProcessHosts
+from meshnode.testing.reaper import Reaper
 
 if TYPE_CHECKING:
     from meshnode.node.blocking_client import BlockingMesh
@@ -36,6 +40,7 @@ class Cluster:
 
     The nodes have a mesh key and data directories, and run jobs. Entering waits until they tolerate failures, and
     raises MeshError if one does not start. Leaving removes everything, and adds the nodes' logs to an exception.
+    The cluster also ends with the process that entered it, even if that is killed.
     """
 
     def __init__(
@@ -67,15 +72,19 @@ class Cluster:
         self._cut_off: set[str] = set()
         self._stack = ExitStack()
         self._hosts: Hosts | None = None
+        self._owner_pid: int | None = None
 
     def __enter__(self) -> Self:
-        atexit.register(self._stack.close)
+        self._owner_pid = os.getpid()
+        atexit.register(self.__exit__, None, None, None)
         try:
-            temporary = tempfile.TemporaryDirectory(prefix="mesh-", ignore_cleanup_errors=True)
-            self._directory = Path(self._stack.enter_context(temporary))
+            self._directory = Path(tempfile.mkdtemp(prefix="mesh-"))
+            project = DockerProject(f"meshnode-{secrets.token_hex(4)}")
+            self._stack.callback(Reaper(str(self._directory), project.label if self._image else "").close)
+            self._stack.callback(shutil.rmtree, self._directory, ignore_errors=True)
             save_keys(self._directory / KEY_FILE, KeyFile((make_key(),)), new=True)
             write_atomic(self._directory / TOKEN_FILE, self._token.encode())
-            self._hosts = self._make_hosts()
+            self._hosts = self._make_hosts(project)
             self._stack.callback(self._hosts.close)
             self._start(self.names[0])
             # A node that accepts pushes starts even if its app does not load.
@@ -91,10 +100,12 @@ class Cluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if os.getpid() != self._owner_pid:  # an exiting forked child must not remove its parent's cluster
+            return
         with self._stack, suppress(MeshError):
             if error is not None:
                 error.add_note(self.logs(lines=FAILURE_LOG_LINES))
-        atexit.unregister(self._stack.close)
+        atexit.unregister(self.__exit__)
         self._hosts, self._running, self._cut_off = None, {}, set()
 
     def connect(self, name: str | None = None, **options: Any) -> BlockingMesh:
@@ -126,7 +137,7 @@ class Cluster:
         self._running.pop(name, None)
 
     def restart(self, name: str) -> None:
-        """Start a node again with its data, killing it first if it runs, and wait until it has joined."""
+        """Start a node again with its data and ports, killing it first if it runs, and wait until it has joined."""
         if name in self._cut_off:
             raise InvalidInput(f"{name} is cut off, so it cannot join; call heal() first")
         self.kill(name)
@@ -158,7 +169,7 @@ class Cluster:
         logs = {name: self._host_of(name).log(name).splitlines() for name in names or self.names}
         return "\n".join(f"{name} | {line}" for name, log in logs.items() for line in log[-(lines or 0) :])
 
-    def _make_hosts(self) -> Hosts:
+    def _make_hosts(self, project: DockerProject) -> Hosts:
         variables = {f"MESHNODE_{name.upper()}": _as_text(value) for name, value in self._settings.items()}
         variables |= self._env
         if self._image is None:
@@ -167,7 +178,7 @@ class Cluster:
             raise ConfigError("containers need the testcontainers package; pip install 'meshnode[testing]'")
         from meshnode.testing.container_hosts import ContainerHosts
 
-        return ContainerHosts(self._directory, self._folder, variables, self._image)
+        return ContainerHosts(self._directory, self._folder, variables, self._image, project)
 
     def _start(self, *names: str) -> None:
         for name in names:

@@ -1,17 +1,18 @@
-"""The hosts of a `Cluster`, as containers. Testcontainers creates them, and removes them if the tests are killed."""
+"""The hosts of a `Cluster`, as containers in a Testcontainers session."""
 # ruff: noqa: D102 - `Hosts` documents the methods
 
 from __future__ import annotations
 
-import secrets
-import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from testcontainers.core.container import DockerContainer
+from testcontainers.core.config import testcontainers_config
+from testcontainers.core.container import Reaper as Ryuk
+from testcontainers.core.docker_client import DockerClient
+from testcontainers.core.labels import create_labels
 from testcontainers.core.network import Network
 
 from meshnode.core.host.node_client import get_json
@@ -21,6 +22,7 @@ from meshnode.shipping.collect_files import gather
 from meshnode.testing import containers
 from meshnode.testing.containers import GOSSIP_PORT, HTTP_PORT, LABEL, SETTINGS, DockerProject, docker
 from meshnode.testing.hosts import KEY_FILE, TOKEN_FILE, Hosts
+from meshnode.testing.ports import reserve_ports
 
 _CLIENT = {"timeout": 300}  # a busy engine is slow to respond
 _PATHS = {"MESHNODE_TOKEN_FILE": f"/etc/meshnode/{TOKEN_FILE}", "MESHNODE_ACCEPT_APPS": "/var/lib/meshnode/apps"}
@@ -29,7 +31,9 @@ _PATHS = {"MESHNODE_TOKEN_FILE": f"/etc/meshnode/{TOKEN_FILE}", "MESHNODE_ACCEPT
 class ContainerHosts(Hosts):
     """Containers on one network, with their ports on this machine's loopback address."""
 
-    def __init__(self, directory: Path, folder: Path, variables: Mapping[str, str], image: str) -> None:
+    def __init__(
+        self, directory: Path, folder: Path, variables: Mapping[str, str], image: str, project: DockerProject
+    ) -> None:
         containers.check_image(image)
         self._image, self._variables = image, {**SETTINGS, **_PATHS, **variables}
         self._token = (directory / TOKEN_FILE).read_text()
@@ -38,32 +42,38 @@ class ContainerHosts(Hosts):
             self._files |= {f"/app/{one.path}": one.data or b"" for one in gather(folder)[0]}
         self._ports: dict[str, list[int]] = {}
         self._stack = ExitStack()
-        self.project = DockerProject(f"meshnode-{secrets.token_hex(4)}")
-        self.network = self._stack.enter_context(Network(docker_client_kw=_CLIENT))
+        self.project = project
+        if not testcontainers_config.ryuk_disabled:
+            Ryuk.get_instance()  # it runs in the engine, which may outlive this whole machine
+        self._client = DockerClient(**_CLIENT).client
+        self._stack.callback(self._client.close)
+        network = Network(docker_client_kw=_CLIENT, docker_network_kw={"labels": {LABEL: project.name}})
+        self.network = self._stack.enter_context(network)
 
     def start(self, name: str, seeds: Sequence[str]) -> None:
         if name in self._ports:
             docker("start", self.project.container(name))
             return
-        container = (
-            DockerContainer(self._image, docker_client_kw=_CLIENT)
-            .with_name(self.project.container(name))
-            .with_network(self.network)
-            .with_network_aliases(name)
-            .with_kwargs(hostname=name, cap_drop=["ALL"], labels={LABEL: self.project.name, f"{LABEL}.node": name})
-            .with_envs(**self._variables)
-            .with_envs(MESHNODE_NAME=name, MESHNODE_SEEDS=",".join(f"{seed}:{GOSSIP_PORT}" for seed in seeds))
+        gossip = reserve_ports(self._stack)  # Docker would choose other ports at each restart
+        http = gossip + HTTP_PORT - GOSSIP_PORT
+        addresses = ",".join(f"{seed}:{GOSSIP_PORT}" for seed in seeds)
+        # The `DockerContainer` of Testcontainers 4.10 cannot copy files into a container before it starts.
+        container = self._client.containers.create(
+            self._image,
+            name=self.project.container(name),
+            hostname=name,
+            detach=True,
+            network=self.network.name,
+            networking_config={self.network.name: {"Aliases": [name]}},
+            ports={GOSSIP_PORT: ("127.0.0.1", gossip), HTTP_PORT: ("127.0.0.1", http)},
+            cap_drop=["ALL"],
+            labels=create_labels(self._image, {LABEL: self.project.name, f"{LABEL}.node": name}),
+            environment={**self._variables, "MESHNODE_NAME": name, "MESHNODE_SEEDS": addresses},
         )
-        # Docker would choose other ports at each restart, and clients would lose their seeds.
-        with socket.create_server(("127.0.0.1", 0)) as gossip, socket.create_server(("127.0.0.1", 0)) as http:
-            # `with_bind_ports` takes no address, and would publish them on every interface.
-            container.ports.update({GOSSIP_PORT: gossip.getsockname(), HTTP_PORT: http.getsockname()})
-            ports = [gossip.getsockname()[1], http.getsockname()[1]]
-        for path, content in self._files.items():
-            container.with_copy_into_container(content, path, 0o555)
-        self._stack.callback(container.stop)
+        self._stack.callback(container.remove, force=True, v=True)
+        container.put_archive("/", containers.archive_of(self._files, 0o555))
         container.start()
-        self._ports[name] = ports
+        self._ports[name] = [gossip, http]
 
     def wait_ready(self, name: str) -> tuple[str, str]:
         containers.wait_ready(self.project, name, self._has_joined)

@@ -15,7 +15,7 @@ import re
 import subprocess
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -154,7 +154,7 @@ def _run(
     ]
     docker("create", *arguments, image)
     try:
-        docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=_archive(key))
+        docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=archive_of({_KEY_NAME: key}, 0o400))
         docker("start", container)
     except BaseException:
         # A container that never ran has no logs worth keeping.
@@ -205,12 +205,14 @@ def _key_of(nodes: Any) -> bytes:
     return format_keys(KeyFile((make_key(),)))
 
 
-def _archive(key: bytes) -> bytes:
+def archive_of(files: Mapping[str, bytes], mode: int) -> bytes:
+    """Return a tar archive of files by path, owned by the image's user."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as archive:
-        entry = tarfile.TarInfo(_KEY_NAME)
-        entry.size, entry.mode, entry.uid, entry.gid = len(key), 0o400, _USER, _USER
-        archive.addfile(entry, io.BytesIO(key))
+        for path, content in files.items():
+            entry = tarfile.TarInfo(path.lstrip("/"))
+            entry.size, entry.mode, entry.uid, entry.gid = len(content), mode, _USER, _USER
+            archive.addfile(entry, io.BytesIO(content))
     return packed.getvalue()
 
 

@@ -11,19 +11,19 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from meshnode.core.host.detached_process import wait_until
 from meshnode.errors import InvalidInput
-from meshnode.testing.processes import COMMAND, is_alive, send_signal, spawn_node, wait_ready
+from meshnode.testing.ports import reserve_ports
+from meshnode.testing.processes import COMMAND, is_alive, spawn_node, wait_ready
+from meshnode.testing.reaper import MARKER, stop_processes
 
 KEY_FILE, TOKEN_FILE = "mesh.key", "node.token"  # in the cluster's directory
-_STOP_S = 3.0
 
 
 class Hosts(Protocol):
     """Runs nodes by name."""
 
     def start(self, name: str, seeds: Sequence[str]) -> None:
-        """Start a node with its earlier data, if any. seeds: the names of running nodes."""
+        """Start a node with its earlier data and ports, if any. seeds: the names of running nodes."""
 
     def wait_ready(self, name: str) -> tuple[str, str]:
         """Wait until a node has joined. Return the addresses at which this machine reaches its gossip and HTTP."""
@@ -50,10 +50,14 @@ class ProcessHosts(Hosts):
     def __init__(self, directory: Path, folder: Path, variables: Mapping[str, str]) -> None:
         self._directory, self._folder, self._variables = directory, folder, variables
         self._nodes: dict[str, dict[str, Any]] = {}
+        self._ports: dict[str, int] = {}
+        self._stack = contextlib.ExitStack()
 
     def start(self, name: str, seeds: Sequence[str]) -> None:
         (home := self._directory / name).mkdir(exist_ok=True)
-        flags = ["--port=0", *(f"--seed={self._nodes[seed]['ready']['gossip']}" for seed in seeds)]
+        if name not in self._ports:
+            self._ports[name] = reserve_ports(self._stack)
+        flags = [f"--port={self._ports[name]}", *(f"--seed={self._nodes[seed]['ready']['gossip']}" for seed in seeds)]
         self._nodes[name] = spawn_node(
             name, flags, home / "log", home / "ready", environment=self._environment(name), folder=self._folder
         )
@@ -80,17 +84,17 @@ class ProcessHosts(Hosts):
 
     def close(self) -> None:
         try:
-            for node in self._nodes.values():
-                send_signal(node, signal.SIGTERM)  # so that they end their jobs
-            wait_until(lambda: not any(map(is_alive, self._nodes.values())), _STOP_S)
+            stop_processes(str(self._directory))
         finally:
             for name in self._nodes:
                 self.kill(name)
+            self._stack.close()
 
     def _environment(self, name: str) -> dict[str, str]:
         home = self._directory / name
         return {
             **{key: value for key, value in os.environ.items() if not key.startswith("MESHNODE_")},
+            MARKER: str(self._directory),
             "TMPDIR": str(self._directory),  # a killed node cannot remove its sockets
             "XDG_STATE_HOME": str(home),
             "DSPY_CACHEDIR": str(home / "dspy"),

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -197,3 +200,21 @@ def test_a_container_without_the_key_gets_nothing(
     assert hints[which == "another"] in output or "no answer" in output, output
     assert mesh_id not in output
     assert all("stranger" not in node.states() for node in nodes)
+
+
+ABANDONING = """
+import os, sys
+from meshnode.testing import Cluster, containers
+
+with Cluster(1, docker=True, image=sys.argv[1]) as cluster:
+    containers.docker("pause", cluster._hosts.project.container("node-1"))
+    print(cluster._hosts.project.label, cluster._hosts.network.name, flush=True)
+    os._exit(0)
+"""
+
+
+def test_containers_end_with_their_test_process(engine: DockerClient, image: str) -> None:
+    env = {**os.environ, "TESTCONTAINERS_RYUK_DISABLED": "true"}
+    label, network = subprocess.check_output([sys.executable, "-c", ABANDONING, image], env=env, text=True).split()
+    wait_until(lambda: not engine.client.networks.list(names=[network]), "the network's removal")
+    assert engine.client.containers.list(all=True, filters={"label": label}) == []

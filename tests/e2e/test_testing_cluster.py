@@ -5,9 +5,11 @@ import subprocess
 import sys
 import tempfile
 
+import psutil
 import pytest
 
 from meshnode import InvalidInput, MeshError
+from meshnode.core.host.node_registry import is_running, process_start
 from meshnode.testing import Cluster
 from tests.docs.pages import ROOT, blocks
 from tests.e2e.conftest import processes_with
@@ -67,3 +69,50 @@ def test_a_new_mesh_drops_nothing_and_takes_a_large_app_that_reads_its_variables
             cluster.restart("node-2")
         output("app", "rollback")
         wait_until(lambda: not cluster.get("node-1", "/programs"), "no programs")
+
+
+ABANDONING = """
+import os, sys, threading
+import psutil
+from meshnode.testing import Cluster
+
+cluster = Cluster(1, app="app:app", workers=1)
+thread = threading.Thread(target=cluster.__enter__)
+thread.start()
+thread.join()
+if os.fork() == 0:
+    sys.exit()  # runs the exit handlers
+os.wait()
+
+def addresses():
+    return [cluster._hosts._nodes["node-1"]["ready"][key] for key in ("gossip", "http", "channels")]
+
+before = addresses()
+cluster.restart("node-1")
+assert addresses() == before
+done = cluster.run("node-1", "submit", "job.py")
+assert done.returncode == 0, done.stderr
+input()
+psutil.Process(cluster._hosts._nodes["node-1"]["pid"]).suspend()
+if (child := os.fork()) == 0:
+    sys.stdin.read()  # outlives its parent, with all of its descriptors
+    os._exit(0)
+print(child, flush=True)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.slow
+def test_a_cluster_keeps_its_ports_and_lives_exactly_as_long_as_its_process(tmp_path):
+    (tmp_path / "app.py").write_text(APP.replace("1000", "1"))
+    (tmp_path / "job.py").write_text(f"import time; open({str(tmp_path / 'started')!r}, 'w'); time.sleep(200)")
+    with tempfile.TemporaryDirectory() as temporary:
+        options = {"env": {**os.environ, "TMPDIR": temporary}, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-c", ABANDONING], cwd=tmp_path, text=True, **options) as test:
+            wait_until(lambda: (tmp_path / "started").exists() or test.poll(), "the job")
+            started = {one.pid: process_start(one.pid) for one in psutil.Process(test.pid).children(recursive=True)}
+            print(file=test.stdin, flush=True)
+            child = int(test.stdout.readline())
+            wait_until(lambda: not any(is_running(*one) for one in started.items()), "the end of the cluster")
+            assert psutil.pid_exists(child)
+        assert os.listdir(temporary) == []
