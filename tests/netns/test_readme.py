@@ -130,7 +130,8 @@ def test_one_machine_without_an_api_key(network: Site, installed: Path) -> None:
     report = shell(first)
     assert "held-out score" in report
     assert "not established" not in report
-    assert "resume on any node with --after" in (shell.folder.parent / "watched").read_text()  # `up` restarted it
+    shell("meshnode vars set temperature 0.9")  # `up` has restarted the node since the watch began
+    wait_until(lambda: " 0.9" in (shell.folder.parent / "watched").read_text(), "the watch")
     assert "has stopped" in shell("meshnode down")
 
 

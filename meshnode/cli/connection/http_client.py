@@ -68,11 +68,14 @@ def get(node: NodeTarget, path: str, *, timeout_s: float = RESPONSE_TIMEOUT_S) -
         return read_json(response)
 
 
-def get_lines(node: NodeTarget, path: str) -> Iterator[Any]:
-    """Yield the JSON lines of a streamed response. Raises Unreachable or the node's error."""
+def get_lines(node: NodeTarget, path: str, *, keepalives: bool = False) -> Iterator[Any]:
+    """Yield the JSON lines of a streamed response. Raises Unreachable or the node's error.
+
+    keepalives: yield None for each empty line.
+    """
     for line in get_text_lines(node, path):
-        if line:
-            yield json.loads(line)
+        if line or keepalives:
+            yield json.loads(line) if line else None
 
 
 def get_text_lines(node: NodeTarget, path: str) -> Iterator[str]:

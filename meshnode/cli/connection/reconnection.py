@@ -1,13 +1,21 @@
-"""The retry policy of commands that wait for a detached run, whose node may restart meanwhile."""
+"""The retry policy of commands that follow a stream or wait for a run, whose node may restart meanwhile."""
 
 from __future__ import annotations
 
+import json
 import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 
-from meshnode.errors import MeshError
+from meshnode.cli.common.output import print_status
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.errors import MeshError, Unreachable
 
 RECONNECT_S = 60.0
 RETRY_S = 1.0
+
+T = TypeVar("T")
 
 
 def pause_before_retry(error: Exception, last_contact_at: float) -> None:
@@ -15,3 +23,34 @@ def pause_before_retry(error: Exception, last_contact_at: float) -> None:
     if time.monotonic() - last_contact_at > RECONNECT_S:
         raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
     time.sleep(RETRY_S)
+
+
+def across_restarts(
+    connection: MeshConnection, read: Callable[[LocalNode], Iterable[T | None]], *, caveat: str = ""
+) -> Iterator[T]:
+    """Yield the items of an endless stream, calling `read` again whenever it breaks. An item of None is a keepalive.
+
+    caveat: appended to the notice of a lost connection.
+    Raises any error before the first item, and Unreachable if the node stays away for RECONNECT_S.
+    """
+    other_meshes = {one.mesh_id for one in running()} - {connection.any_node().mesh_id, None}
+    deadline: float | None = None
+    while True:
+        was_connected = False
+        try:
+            if (node := connection.any_node()).mesh_id in other_meshes:
+                raise Unreachable("only nodes of other meshes are running here")
+            for item in read(node):
+                was_connected = True
+                if item is not None:
+                    yield item
+            raise Unreachable("the node ended the stream")
+        except (MeshError, json.JSONDecodeError) as error:  # a killed node may leave half a line
+            if was_connected:
+                print_status(f"lost the connection to the node; reconnecting{caveat}")
+                deadline = time.monotonic() + RECONNECT_S
+            elif deadline is None:
+                raise
+            elif time.monotonic() > deadline:
+                raise Unreachable(f"could not reconnect within {RECONNECT_S:g} s: {error}") from None
+        time.sleep(RETRY_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from datetime import datetime
 from math import isfinite
 from typing import Any
@@ -14,6 +15,8 @@ from meshnode.cli.common.output import print_json, print_line, print_status, pri
 from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.connection.reconnection import across_restarts
+from meshnode.core.host.node_registry import LocalNode
 
 WATCH_S = 2.0
 SHOWN = 20
@@ -135,9 +138,14 @@ def _number(text: str | None) -> float | str | None:
 def _watch(node: MeshConnection, found: list[dict[str, Any]], as_json: bool) -> None:
     print_waiting("decisions")
     seen = {(one["id"], one["state"]) for one in _decisions(found)}
-    while True:
-        time.sleep(WATCH_S)
-        for one in reversed(_decisions(get(node, "/advice"))):
+
+    def poll(target: LocalNode) -> Iterator[list[dict[str, Any]]]:
+        while True:
+            yield get(target, "/advice")
+            time.sleep(WATCH_S)
+
+    for advice in across_restarts(node, poll):
+        for one in reversed(_decisions(advice)):
             if (one["id"], one["state"]) in seen:
                 continue
             seen.add((one["id"], one["state"]))

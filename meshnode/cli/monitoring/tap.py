@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -13,6 +14,7 @@ from meshnode.cli.common.output import print_json, print_line, print_waiting
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.connection.reconnection import across_restarts
 
 
 @click.command()
@@ -33,7 +35,8 @@ def tap(node: MeshConnection, as_json: bool, wanted: str, count: int | None) -> 
     Prints each finished span and each mesh event. Press Ctrl-C to stop.
     """
     print_waiting("operations")
-    for number, line in enumerate(get_lines(node, f"/tap?filter={quote(wanted)}"), 1):
+    read = partial(get_lines, path=f"/tap?filter={quote(wanted)}", keepalives=True)
+    for number, line in enumerate(across_restarts(node, read, caveat=" (operations until then are not shown)"), 1):
         print_json(line, on_one_line=True) if as_json else print_line(readable(line))
         if number == count:
             return

@@ -17,8 +17,10 @@ from meshnode.cli.common.output import CELL, UNTRUNCATED_COLUMNS, brief
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_text_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.connection.reconnection import across_restarts
 from meshnode.cli.monitoring.status import is_past_client, job_load, load
 from meshnode.core import sse
+from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.text.terminal_escaping import visible
 
 if TYPE_CHECKING:
@@ -60,9 +62,17 @@ def top(node: MeshConnection, once: bool) -> None:
 
 
 def events(node: MeshConnection) -> Iterator[dict[str, Any]]:
-    """Yield the changed sections from GET /events. Raises Unreachable."""
-    for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(node, "/events")):
-        yield json.loads(data)
+    """Yield the changed sections from GET /events, also across restarts of the node. Raises Unreachable."""
+    shown: set[str] = set()
+
+    def read(target: LocalNode) -> Iterator[dict[str, Any]]:
+        outdated = dict.fromkeys(shown)  # a new stream does not remove the sections of the previous one
+        for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(target, "/events")):
+            changed, outdated = outdated | json.loads(data), {}
+            shown.update(changed)
+            yield changed
+
+    return across_restarts(node, read)
 
 
 def in_batches(sections: Iterator[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:

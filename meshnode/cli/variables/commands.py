@@ -25,8 +25,10 @@ from meshnode.cli.common.output import (
 )
 from meshnode.cli.connection import http_client
 from meshnode.cli.connection.flags import mesh_options
-from meshnode.cli.connection.http_client import get_lines, post
+from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.connection.reconnection import across_restarts
+from meshnode.cli.variables.watch import ResumingWatch
 from meshnode.core.text.parse_values import parse_typed_list
 from meshnode.errors import ConfigError, InvalidInput, Unreachable
 
@@ -153,20 +155,16 @@ def watch(name: str, after: int | None, node: MeshConnection, as_json: bool) -> 
     """Print every change of a variable, in order.
 
     Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
-    versions. If the node stops, exit 1 and name the version to resume after.
+    versions. The watch outlasts a restart of its node. After a minute without it, exit 1 and name the version to
+    resume after.
     """
-    path = f"/variables/{_quoted(name)}"
-    if after is None:
-        after = http_client.get(node, path)["version"]
+    changes = ResumingWatch(node, name, after)
     print_waiting(f"changes of {name}")
-    reason = "the node ended the watch"
     try:
-        for change in get_lines(node, f"{path}/watch?after={after}"):
+        for change in across_restarts(node, changes.read):
             print_json(change, on_one_line=True) if as_json else print_line(_line(change))
-            after = change["version"]
     except Unreachable as error:
-        reason = str(error).rstrip("?")
-    raise Unreachable(f"{reason}; resume on any node with --after {after}")
+        raise Unreachable(f"{str(error).rstrip('?')}; resume on any node with --after {changes.after}") from None
 
 
 @variables.command()
